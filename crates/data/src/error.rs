@@ -55,7 +55,7 @@ pub enum DataError {
     #[error("suite {name}: {source}")]
     Suite {
         name: String,
-        source: Box<crate::suites::SuiteError>,
+        source: Box<dyn std::error::Error + Send + Sync>,
     },
     #[error("{explanation}")]
     ModelMismatch {

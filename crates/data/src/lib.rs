@@ -1,16 +1,17 @@
 //! Dataset loading. Guesses about what a dataset means belong in `tina-detect`, which writes them into
-//! the config. The data passes through these modules in order:
+//! the config. Rows flow one way through these layers, and each imports only earlier ones
+//! (`layer_tests.rs`):
 //!
-//! 1. `sources` finds the files that a config names.
-//! 2. `formats` reads their rows.
-//! 3. `conversion` converts each row to an [`Example`].
-//! 4. `prompts` renders and tokenizes it, with a [`PromptRenderer`].
-//! 5. `dataset` splits off the held-out set, and selects the prompts of each step.
+//! 1. `error`, `options` and [`legacy`] have the errors, the [`ReaderOptions`] that switch parsing
+//!    rules, and the options of earlier releases.
+//! 2. `formats` reads the rows of a file.
+//! 3. `conversion` converts a row to an [`Example`].
+//! 4. `sources` finds the files that a config names, and streams their examples.
+//! 5. `prompts` renders and tokenizes an example as a [`Prompt`].
+//! 6. [`suites`] reads and renders benchmarks and test sets.
+//! 7. `dataset` splits off the held-out set, and selects the prompts of each step.
 //!    [`Dataset::prompts_of_step`] depends only on the seed and the step.
-//!
-//! `diagnostics` reports mistakes. [`ReaderOptions`] switch parsing rules, and [`legacy`] has the
-//! options of earlier releases. [`synthetic`] has a larger model write a dataset. [`suites`] reads
-//! benchmarks and test sets.
+//! 8. `diagnostics` reports mistakes, and [`synthetic`] has a larger model write a dataset.
 
 mod conversion;
 mod dataset;
@@ -25,36 +26,34 @@ pub mod suites;
 pub mod synthetic;
 
 pub use conversion::{
+    cells::{input_text, parsed, tokens},
     choices::{Choices, shows_choices},
     code::{read_tests, signature_line},
     example::{Example, read_example, read_raw_target},
-    fields::{Fields, FirstRows, first_rows, first_rows_up_to},
+    fields::Fields,
     filter::Filter,
     format::RowFormat,
     parts::Parts,
+    row_reward::{RowReward, rewards_need_rows},
+    sft_example::{SftExample, SftSequence},
     speakers::dialogue_messages,
-    target::{input_text, parsed, tokens},
     template::PromptTemplate,
     tools::{ToolChat, ToolList, ToolReader},
     traces::Traces,
 };
 pub use dataset::{
     batch_sizes::EarlierSteps,
-    reward_scope::{RewardScope, RowReward},
+    reward_scope::RewardScope,
     set::{
-        Dataset, Prompt,
+        Dataset,
         stored::{EarlierExamples, ExampleSnapshot},
     },
-    sft::{
-        HELD_OUT_LOSS_EXAMPLES, ReplyFormat, SftExample, SftSchedule, SftSequence,
-        reference_message, sft_schedule,
-    },
+    sft::{HELD_OUT_LOSS_EXAMPLES, ReplyFormat, SftSchedule, reference_message, sft_schedule},
 };
 pub use diagnostics::{
     check::check,
     model_fit::model_fit_warnings,
     references::{ReferenceKind, ReferenceReport, UnverifiableReference},
-    report::{DataReport, SourceReport, first_names},
 };
 pub use error::{BadRow, DataError};
 pub use formats::{
@@ -69,19 +68,25 @@ pub use formats::{
 };
 pub use options::ReaderOptions;
 pub use prompts::{
+    prompt::Prompt,
     prompt_frame::PromptFrame,
     question_template::QuestionTemplate,
     render::{PromptRenderer, TEMPLATE_TIME, read_chat_template},
     stored_prompts::{prompts_from_json, prompts_to_json},
 };
 pub use sources::{
+    file::SourceFile,
     folder,
     progress::{ProgressCallback, ReadProgress},
-    source::{Source, SourceFile},
-    spec::{read_for_evaluation, rewards_need_rows},
+    report::{DataReport, SourceReport, first_names},
+    sample::{FirstRows, first_rows, first_rows_up_to},
+    source::Source,
+    spec::read_for_evaluation,
     stream::{SourceExamples, read_examples, stream_examples},
 };
 pub use tina_reply::literal;
 
+#[cfg(test)]
+mod layer_tests;
 #[cfg(test)]
 mod tests;

@@ -1,27 +1,18 @@
-//! The switches and parsers that decide how files become prompts.
+//! The switches that decide how files become prompts.
 
 use std::fmt;
 
 use serde_json::Value;
 use tina_reply::{ParsedReply, calls::ToolCalls};
 
-use super::{
-    Choices, DataError,
-    rows::{Row, Rows},
-};
-use crate::{
-    conversion::conversation,
-    formats::{csv, text::Text},
-    sources::source::FileReading,
-};
-
 /// How files are parsed and rows are converted. New runs have [`ReaderOptions::DEFAULT`], which
 /// enables everything. The switches are for runs of the releases that didn't store their examples.
 pub struct ReaderOptions {
     /// Identifies these options in the key of the prompt cache, and in a run's stored examples.
     pub(super) name: &'static str,
-    pub(super) read_table: fn(Text, &str, &FileReading) -> Result<Rows, DataError>,
-    pub(super) find_choices: fn(&Row) -> Option<Choices>,
+    /// The header and the quoting of a CSV file are detected. Otherwise the first row is the header.
+    pub(super) csv_layouts: bool,
+    pub(super) choices: ChoiceLayouts,
     /// Finds the calls of these tools in an assistant's text.
     pub(super) find_calls: fn(&str, &[Value]) -> Option<ToolCalls>,
     /// Maps a dataset's name for a speaker to the role that chat templates use.
@@ -62,13 +53,22 @@ pub struct ReaderOptions {
     pub(super) lists_in_templates: bool,
 }
 
+/// The layouts of multiple-choice rows that are recognized.
+#[derive(Clone, Copy)]
+pub(crate) enum ChoiceLayouts {
+    All,
+    WithoutProdigy,
+    ListOrColumns,
+    None,
+}
+
 impl ReaderOptions {
     pub const DEFAULT: Self = Self {
         name: "default",
-        read_table: csv::rows,
-        find_choices: Choices::from_row,
+        csv_layouts: true,
+        choices: ChoiceLayouts::All,
         find_calls: |text, tools| ParsedReply::without_prompt(text).tool_calls(tools),
-        role: conversation::role,
+        role,
         windows_1252: true,
         context_fields: true,
         serialized_cells: true,
@@ -99,5 +99,17 @@ impl Default for &ReaderOptions {
 impl fmt::Debug for ReaderOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
+    }
+}
+
+/// Maps a role name from a dataset to the name that chat templates use.
+pub(crate) fn role(name: &str) -> Option<&'static str> {
+    match name.to_lowercase().as_str() {
+        "system" | "developer" => Some("system"),
+        "user" | "human" | "prompter" | "customer" | "usr" => Some("user"),
+        "assistant" | "gpt" | "chatgpt" | "model" | "bot" | "chatbot" | "ai" | "agent" => {
+            Some("assistant")
+        }
+        _ => None,
     }
 }

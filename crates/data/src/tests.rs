@@ -9,7 +9,7 @@ use tina_config::{RunConfig, Shares};
 use tina_model_files::{ChatTemplate, ModelConfig, TextModel, Tokenizer};
 
 use super::*;
-use crate::{prompts::prompt_filter::PreparedPrompts, sources::spec::Sources};
+use crate::{prompts::prepared::PreparedPrompts, sources::spec::Sources};
 
 fn config(sets: &[&str]) -> RunConfig {
     let text = "[run]\nname = \"t\"\n[model]\nsource = \"hf:a/b\"\n\
@@ -539,7 +539,7 @@ fn each_row_may_name_the_form_of_its_completions() {
     std::fs::write(&file, lines.join("\n")).expect("written");
     let source = format!("data.source={}", file.display());
     let sets = [
-        "data.form_field=form",
+        "data.constraint_field=form",
         "data.held_out=0",
         "data.bad_rows=skip",
         &source,

@@ -5,15 +5,15 @@ mod written;
 
 use serde_json::Value;
 
-use super::fields::normalize_name;
 use crate::{
     ReaderOptions,
-    formats::object::cell,
+    formats::{field_names::normalize_name, object::cell},
+    options::ChoiceLayouts,
     rows::{Row, answers_as, field, text},
 };
 
 /// Names of fields that hold all the choices.
-pub(crate) const LISTS: [&str; 7] = [
+const LISTS: [&str; 7] = [
     "choices",
     "options",
     "endings",
@@ -33,7 +33,7 @@ const DISTRACTOR_FIELDS: [&str; 4] = [
 ];
 /// Name prefixes of fields that hold one multiple-choice option each, as in `A`, `option_a`,
 /// `Answer 1` or `ending0`.
-pub(crate) const COLUMNS: [&str; 8] = [
+const COLUMNS: [&str; 8] = [
     "", "option", "op", "choice", "answer", "ending", "sol", "ans",
 ];
 /// The maximum number of options in a multiple-choice question, because each needs a letter from A
@@ -60,11 +60,11 @@ pub struct Choices {
 
 /// The ways of writing choices that a reader accepts.
 #[derive(Clone, Copy)]
-pub(crate) struct ChoiceSyntax {
+struct ChoiceSyntax {
     /// How the names of fields that hold one choice each may begin.
-    pub(crate) column_prefixes: &'static [&'static str],
+    column_prefixes: &'static [&'static str],
     /// Whether a choice's `id` is its label, and the answer may be a list with one item.
-    pub(crate) is_prodigy_allowed: bool,
+    is_prodigy_allowed: bool,
 }
 
 /// How the answer field of a source identifies the correct choice.
@@ -79,10 +79,20 @@ pub enum ChoiceAnswer {
 }
 
 impl Choices {
+    /// Finds the choices of a row in the layouts that `options` allow.
+    pub(crate) fn find(row: &Row, options: &ReaderOptions) -> Option<Self> {
+        match options.choices {
+            ChoiceLayouts::All => Self::from_row(row),
+            ChoiceLayouts::WithoutProdigy => choices_without_prodigy(row),
+            ChoiceLayouts::ListOrColumns => choices_in_list_or_columns(row),
+            ChoiceLayouts::None => None,
+        }
+    }
+
     /// Finds the choices of a row. The supported layouts are a list of strings, ARC's parallel
     /// lists of texts and labels, an object keyed by letter, a single string, one field per choice,
     /// a correct answer with separate distractors, and objects with ids.
-    pub(crate) fn from_row(row: &Row) -> Option<Self> {
+    fn from_row(row: &Row) -> Option<Self> {
         let syntax = ChoiceSyntax {
             column_prefixes: &COLUMNS,
             is_prodigy_allowed: true,
@@ -90,58 +100,29 @@ impl Choices {
         Self::from_row_with(row, syntax)
     }
 
-    pub(crate) fn from_row_with(row: &Row, syntax: ChoiceSyntax) -> Option<Self> {
-        let with_ids = syntax.is_prodigy_allowed;
-        let names = syntax.column_prefixes;
-        let listed = |row: &Row| {
-            LISTS.iter().find_map(|name| {
-                let (field, value) = row
-                    .iter()
-                    .find(|(own, _)| normalize_name(own) == normalize_name(name))?;
-                let found = match value {
-                    Value::String(list) => match cell(list) {
-                        Some(value) => labelled(&value, with_ids),
-                        None => written::split(list).map(|texts| (texts, Vec::new())),
-                    },
-                    value => labelled(value, with_ids),
-                };
-                Some((vec![field.clone()], found?))
-            })
-        };
-        // Some datasets nest the choices in an object, together with the question text.
-        let nested = || row.values().find_map(|value| listed(value.as_object()?));
-        let by_field = || columns(row, names, &["abcdefghij", "0123456789", "123456789"]);
-        // Accept columns such as `Antwort A` and `Antwort B` with any common prefix, to support
-        // column names in other languages.
-        let by_letter = || {
-            let first = row
-                .keys()
-                .filter_map(|name| Some(normalize_name(name).strip_suffix('a')?.to_owned()));
-            let before: Vec<String> = first.collect();
-            let before: Vec<&str> = before.iter().map(String::as_str).collect();
-            columns(row, &before, &["abcdefghij"]).filter(|(fields, _)| fields.len() > 2)
-        };
-        let found = listed(row)
-            .or_else(by_field)
-            .or_else(by_letter)
-            .or_else(nested);
-        let (fields, (texts, labels)) = found.or_else(|| with_distractors(row))?;
-        let first = usize::from(fields.len() > 1 && fields[0].ends_with('1'));
-        let plain = written::without_letters(&texts);
-        let choices = Self::new(fields, plain.unwrap_or_else(|| texts.clone()), labels)?;
+    fn from_row_with(row: &Row, syntax: ChoiceSyntax) -> Option<Self> {
+        let suffixes = ["abcdefghij", "0123456789", "123456789"];
+        let ChoiceFields {
+            names,
+            texts,
+            labels,
+        } = in_list(row, syntax)
+            .or_else(|| columns(row, syntax.column_prefixes, &suffixes))
+            .or_else(|| lettered_columns(row))
+            .or_else(|| in_nested_list(row, syntax))
+            .or_else(|| with_distractors(row))?;
+
+        let first = usize::from(names.len() > 1 && names[0].ends_with('1'));
+        let plain = written::without_letters(&texts).unwrap_or_else(|| texts.clone());
         Some(Self {
             written: texts,
             first,
             takes_lists: syntax.is_prodigy_allowed,
-            ..choices
+            ..Self::new(names, plain, labels)?
         })
     }
 
-    pub(crate) fn new(
-        fields: Vec<String>,
-        texts: Vec<String>,
-        mut labels: Vec<String>,
-    ) -> Option<Self> {
+    fn new(fields: Vec<String>, texts: Vec<String>, mut labels: Vec<String>) -> Option<Self> {
         if labels.len() != texts.len() {
             labels = (0..texts.len()).map(|at| letter(at).to_string()).collect();
         }
@@ -197,7 +178,7 @@ impl Choices {
     ) -> Option<ChoiceAnswer> {
         let pairs = rows.iter().filter_map(|row| {
             let answer = field(row, answer_field)?.into_owned();
-            Some(((options.find_choices)(row)?, answer))
+            Some((Self::find(row, options)?, answer))
         });
         let pairs: Vec<(Self, Value)> = pairs.collect();
         let (first, answer) = pairs.first()?;
@@ -224,7 +205,7 @@ impl Choices {
     /// Returns whether the template field `name` refers to the choices of these rows.
     pub(crate) fn are_in(rows: &[Row], name: &str, options: &ReaderOptions) -> bool {
         let own = name.split('.').next().unwrap_or(name);
-        let mut all = rows.iter().filter_map(|row| (options.find_choices)(row));
+        let mut all = rows.iter().filter_map(|row| Self::find(row, options));
         all.any(|choices| choices.fields[0] == own)
     }
 
@@ -274,12 +255,73 @@ impl Choices {
 }
 
 /// The names of the fields that hold the choices, and the texts and labels of the choices.
-pub(crate) type ChoiceFields = (Vec<String>, (Vec<String>, Vec<String>));
+struct ChoiceFields {
+    names: Vec<String>,
+    texts: Vec<String>,
+    labels: Vec<String>,
+}
+
+impl ChoiceFields {
+    fn unlabelled(names: Vec<String>, texts: Vec<String>) -> Self {
+        Self {
+            names,
+            texts,
+            labels: Vec::new(),
+        }
+    }
+}
+
+/// Finds a field that holds all the choices.
+fn in_list(row: &Row, syntax: ChoiceSyntax) -> Option<ChoiceFields> {
+    for known in LISTS {
+        let known = normalize_name(known);
+        if let Some((name, value)) = row.iter().find(|(name, _)| normalize_name(name) == known)
+            && let Some(found) = read_list(name, value, syntax)
+        {
+            return Some(found);
+        }
+    }
+    None
+}
+
+fn read_list(name: &str, value: &Value, syntax: ChoiceSyntax) -> Option<ChoiceFields> {
+    let names = vec![name.to_owned()];
+    let parsed = value.as_str().and_then(cell);
+    if parsed.is_none()
+        && let Value::String(list) = value
+    {
+        return Some(ChoiceFields::unlabelled(names, written::split(list)?));
+    }
+
+    let (texts, labels) = labelled(parsed.as_ref().unwrap_or(value), syntax.is_prodigy_allowed)?;
+    Some(ChoiceFields {
+        names,
+        texts,
+        labels,
+    })
+}
+
+/// Some datasets nest the choices in an object, together with the question text.
+fn in_nested_list(row: &Row, syntax: ChoiceSyntax) -> Option<ChoiceFields> {
+    row.values()
+        .find_map(|value| in_list(value.as_object()?, syntax))
+}
+
+/// Finds columns such as `Antwort A` and `Antwort B`. Any common prefix is accepted, to support
+/// column names in other languages.
+fn lettered_columns(row: &Row) -> Option<ChoiceFields> {
+    let names: Vec<String> = row.keys().map(|name| normalize_name(name)).collect();
+    let prefixes: Vec<&str> = names
+        .iter()
+        .filter_map(|name| name.strip_suffix('a'))
+        .collect();
+    columns(row, &prefixes, &["abcdefghij"]).filter(|found| found.names.len() > 2)
+}
 
 /// Finds multiple-choice options that are stored in separate fields, such as `option_a` and
 /// `option_b`. `before` lists the name prefixes to try (`option`), and `marks` lists the sequences
 /// of suffix characters to try (`abc…`).
-pub(crate) fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
+fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
     let named = |wanted: &str| row.iter().find(|(name, _)| normalize_name(name) == wanted);
     before.iter().find_map(|before| {
         // Fields whose name is only a number aren't choices.
@@ -294,7 +336,7 @@ pub(crate) fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<Choi
                 Some((name.clone(), text(value).filter(|text| !text.is_empty())?))
             });
             let (names, texts): (Vec<String>, Vec<String>) = fields.unzip();
-            (texts.len() > 1).then(|| (names, (texts, Vec::new())))
+            (texts.len() > 1).then(|| ChoiceFields::unlabelled(names, texts))
         })
     })
 }
@@ -323,12 +365,12 @@ fn with_distractors(row: &Row) -> Option<ChoiceFields> {
     let mut texts = texts.collect::<Option<Vec<_>>>()?.concat();
     texts.sort_unstable();
     let names = fields.iter().map(|(name, _)| (*name).clone());
-    (fields.len() > 1).then(|| (names.collect(), (texts, Vec::new())))
+    (fields.len() > 1).then(|| ChoiceFields::unlabelled(names.collect(), texts))
 }
 
 /// Returns the texts of the choices, and their labels if there are any. With `with_ids`, Prodigy's
 /// `id` fields count as labels.
-pub(crate) fn labelled(value: &Value, with_ids: bool) -> Option<(Vec<String>, Vec<String>)> {
+fn labelled(value: &Value, with_ids: bool) -> Option<(Vec<String>, Vec<String>)> {
     let texts =
         |value: &Value| -> Option<Vec<String>> { value.as_array()?.iter().map(text).collect() };
     match value {
@@ -370,6 +412,26 @@ pub fn shows_choices(text: &str) -> bool {
 
 fn letter(place: usize) -> char {
     char::from(b'A' + place as u8)
+}
+
+fn choices_without_prodigy(row: &Row) -> Option<Choices> {
+    let syntax = ChoiceSyntax {
+        column_prefixes: &COLUMNS[..7],
+        is_prodigy_allowed: false,
+    };
+    Choices::from_row_with(row, syntax)
+}
+
+fn choices_in_list_or_columns(row: &Row) -> Option<Choices> {
+    for &name in &LISTS[..5] {
+        if let Some(value) = row.get(name) {
+            let (texts, labels) = labelled(value, false)?;
+            return Choices::new(vec![name.to_owned()], texts, labels);
+        }
+    }
+
+    let found = columns(row, &COLUMNS[..5], &["abcde", "12345"])?;
+    Choices::new(found.names, found.texts, found.labels)
 }
 
 #[cfg(test)]

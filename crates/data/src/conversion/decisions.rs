@@ -12,7 +12,11 @@ const DECISIONS: [&str; 3] = ["accept", "reject", "ignore"];
 pub(crate) fn are_in(rows: &[Row]) -> bool {
     let mut decisions = rows.iter().filter_map(|row| row.get(DECISION)).peekable();
     decisions.peek().is_some()
-        && decisions.all(|one| one.as_str().is_some_and(|one| DECISIONS.contains(&one)))
+        && decisions.all(|decision| {
+            decision
+                .as_str()
+                .is_some_and(|decision| DECISIONS.contains(&decision))
+        })
 }
 
 /// Returns whether the field `label` varies between the rows of an annotation export. If all rows

@@ -11,9 +11,8 @@ use tina_reward::{
 };
 
 use super::{
+    cells::input_text,
     choices::{ChoiceAnswer, Choices},
-    conversation::Conversation,
-    format::IDS,
     markup,
     speakers::dialogue_messages,
     target,
@@ -24,7 +23,7 @@ use super::{
 };
 use crate::{
     PromptTemplate, RowFormat,
-    formats::object::cell,
+    formats::{conversation::Conversation, field_names::IDS, object::cell},
     rows::{Row, answers_as, field, question, shown, text},
     signature_line,
 };
@@ -82,7 +81,7 @@ impl Example {
         let replies = self
             .history()
             .iter()
-            .filter(|one| one.role == ChatRole::Assistant);
+            .filter(|message| message.role == ChatRole::Assistant);
         replies
             .map(|reply| joined(reply.reasoning.as_deref(), reply.text()))
             .collect()
@@ -113,7 +112,7 @@ pub fn read_example(
         has_earlier_reasoning: format.options.reasoning
             && example.history().iter().any(has_reasoning),
         id: name(row, prefix, line),
-        reasoning: read_trace(row, format)?.or(example.reasoning),
+        reasoning: read_trace(row, format.reasoning_field.as_deref())?.or(example.reasoning),
         row: keeps_row.then(|| json(row).into()),
         ..example
     })
@@ -126,7 +125,9 @@ pub fn read_raw_target(row: &Row, format: &RowFormat) -> Option<RawTarget> {
     let value = target::value(&row, format).unwrap_or_default();
     let texts = reference_answers(&row, format, None).unwrap_or_default();
     let mut raw = target::raw(&row, format, value, texts, &input);
-    raw.reasoning = read_trace(&row, format).ok()?.or(raw.reasoning);
+    raw.reasoning = read_trace(&row, format.reasoning_field.as_deref())
+        .ok()?
+        .or(raw.reasoning);
     Some(raw)
 }
 
@@ -181,26 +182,27 @@ fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
 fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, String> {
     if !format.question_fields.is_empty() {
         let question = named_values(row, &format.question_fields)?;
-        return format
-            .parts
-            .add_to(Conversation::from_question(question), row, format);
+        return format.parts.add_to(
+            Conversation::from_question(question),
+            row,
+            format.task,
+            format.options,
+        );
     }
     let key = "data.question_field";
     let name = &format.question_field;
     let base = required(row, name, key, |value| match conversation(value, format) {
         Some(conversation) => conversation.map(Some),
-        None if format.task.is_some() => {
-            Ok(target::input_text(row, name).map(Conversation::from_question))
-        }
+        None if format.task.is_some() => Ok(input_text(row, name).map(Conversation::from_question)),
         None => Ok(question(value).map(Conversation::from_question)),
     })?;
-    format.parts.add_to(base, row, format)
+    format.parts.add_to(base, row, format.task, format.options)
 }
 
 /// Writes each of these fields as a line `name: value`. Tables often have missing values, so empty
 /// fields are left out.
 fn named_values(row: &Row, names: &[String]) -> Result<String, String> {
-    let line = |name: &String| Some(format!("{name}: {}", target::input_text(row, name)?.trim()));
+    let line = |name: &String| Some(format!("{name}: {}", input_text(row, name)?.trim()));
     let lines: Vec<String> = names.iter().filter_map(line).collect();
     if lines.is_empty() {
         return Err(format!(
@@ -217,7 +219,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
         mut question,
     } = read_conversation(row, format)?;
     let by = format.choice_answer;
-    let choices = by.and_then(|by| Some((by, (format.options.find_choices)(row)?)));
+    let choices = by.and_then(|by| Some((by, Choices::find(row, format.options)?)));
     let answers = reference_answers(row, format, choices.as_ref());
     let answers = match format.task {
         Some(task) if choices.is_none() => written_by_task(row, format, task, answers, &question)?,
@@ -318,7 +320,7 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
 /// a regular expression.
 fn grammar(row: &Row, name: &str) -> Result<String, String> {
     let Some(value) = field(row, name).filter(|value| !value.is_null()) else {
-        return Err(missing(row, name, "data.form_field"));
+        return Err(missing(row, name, "data.constraint_field"));
     };
     // CSV files store lists and objects as strings.
     let inner = value.as_str().and_then(cell);
@@ -330,7 +332,7 @@ fn grammar(row: &Row, name: &str) -> Result<String, String> {
         Value::String(regex) => Grammar::regex(regex),
         schema => Grammar::schema(schema),
     };
-    let grammar = grammar.map_err(|error| format!("data.form_field {name}: {error}"))?;
+    let grammar = grammar.map_err(|error| format!("data.constraint_field {name}: {error}"))?;
     Ok(Grammar::to_wire(Some(grammar)))
 }
 

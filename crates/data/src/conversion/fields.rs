@@ -1,62 +1,28 @@
-//! The defaults of `data.question_field` and `data.answer_field`. Configs that leave these keys
-//! unset rely on the lists of names below, so new names go to `tina-detect` instead.
+//! Finds the defaults of `data.question_field` and `data.answer_field` in a sample of rows.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::{
-    conversation::{Conversation, last_answer},
     decisions::{self, DECISION},
-    parts::{INPUT, is_instruction},
     tools,
 };
 use crate::{
-    Choices, DataError, ReaderOptions, RowFormat, SourceFile,
+    Choices, ReaderOptions, RowFormat,
+    formats::{
+        conversation::{Conversation, last_answer},
+        field_names::{
+            ANSWERS, INPUT, MORE_ANSWERS, MORE_QUESTIONS, QUESTIONS, TEXTS, VAGUE_ANSWERS,
+            is_instruction, normalize_name,
+        },
+    },
     rows::{Row, answers_as, field, text},
-    sources::source::FileReading,
 };
-
-/// Common names of the question field, in order of preference. Matching ignores case, spaces and
-/// underscores.
-const QUESTIONS: &str = "\
-    question problem prompt messages conversations conversation instruction query input question_text task text \
-    question_stem stem question.stem question.text";
-
-/// Names of fields that hold an input document, used if there is no question field. Some of these
-/// names are also used for addresses and numbers, so the field must contain several words.
-const TEXTS: &str = "\
-    message email mail review comment ticket receipt document sentence description body content hypothesis \
-    sentence2 question2 ctx goal";
-
-/// Common names of the dataset field with the reference answer. If a row has both such a field and
-/// a conversation that ends with an assistant message, the field is used as the answer.
-const ANSWERS: &str = "\
-    answer gold gold_answer ground_truth reward_model.ground_truth expected_answer correct_answer final_answer \
-    reference_answer answer_key answers answers.text answers_spans.spans answer.value solution completion \
-    expected";
-
-/// Field names that may hold the reference answer, but often mean something else. Such a field is
-/// used only if the row has no conversation that ends with an assistant message.
-const VAGUE_ANSWERS: &str = "\
-    target targets label output response result category class department topic total sentiment rating stars \
-    intent priority correct correct_option correct_choice right_answer answer_idx answer_index cop \
-    final_decision";
-
-/// Fallback names of the question field (and, below, of the answer field). They cover Gemini
-/// conversations, OpenAI and Hugging Face preference data, Label Studio and others.
-const MORE_QUESTIONS: &str = "\
-    contents request.contents input.messages body.messages dialog dialogue turns chat input_text data.text \
-    utterances";
-const MORE_ANSWERS: &str = "\
-    cats preferred_output chosen output_text accept annotations.0.result.0.value.choices";
 
 /// Minimum number of words that a field needs to be treated as an input document, such as an email
 /// or a review.
 const TEXT_WORDS: usize = 3;
-
-/// Number of rows that are sampled for field detection.
-const SAMPLE: usize = 100;
 
 /// The fields detected in a source's rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,78 +44,6 @@ pub struct Fields {
     pub list_labels: BTreeMap<String, Vec<String>>,
 }
 
-/// The first rows of a source, and what the reader had to say about its files.
-pub struct FirstRows {
-    pub rows: Vec<Row>,
-    pub warnings: Vec<String>,
-}
-
-/// Returns a sample of the first rows of the files, skipping rows that don't parse.
-pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
-    first_rows_as(files, &ReaderOptions::DEFAULT)
-}
-
-/// Like [`first_rows`], but returns up to `count` rows.
-pub fn first_rows_up_to(files: &[SourceFile], count: usize) -> Result<FirstRows, DataError> {
-    read_first_rows(files, &ReaderOptions::DEFAULT, count)
-}
-
-/// Like [`first_rows`], but with the given options.
-pub(crate) fn first_rows_as(
-    files: &[SourceFile],
-    options: &'static ReaderOptions,
-) -> Result<Vec<Row>, DataError> {
-    Ok(read_first_rows(files, options, SAMPLE)?.rows)
-}
-
-fn read_first_rows(
-    files: &[SourceFile],
-    options: &'static ReaderOptions,
-    count: usize,
-) -> Result<FirstRows, DataError> {
-    let how = FileReading::new(options);
-    let mut rows = Vec::new();
-    for file in files {
-        for row in file.rows_as(&[], &how)?.take(count - rows.len()) {
-            rows.extend(row?.parse().1.ok());
-        }
-        if rows.len() >= count {
-            break;
-        }
-    }
-    let warnings = how.take_warnings();
-    Ok(FirstRows { rows, warnings })
-}
-
-/// Returns whether this is a common name of a question field.
-pub(crate) fn is_question(name: &str) -> bool {
-    QUESTIONS
-        .split(' ')
-        .any(|known| normalize_name(known) == normalize_name(name))
-}
-
-/// Returns whether this is a common name of a question, answer or id field.
-pub(crate) fn is_known(name: &str) -> bool {
-    let name = normalize_name(name);
-    let lists = [QUESTIONS, TEXTS, ANSWERS, VAGUE_ANSWERS, "id"];
-    lists
-        .iter()
-        .any(|list| list.split(' ').any(|known| normalize_name(known) == name))
-}
-
-/// Returns whether this is a common name of a field with an input document.
-pub(crate) fn is_text(name: &str) -> bool {
-    let name = normalize_name(name);
-    name == "text" || TEXTS.split(' ').any(|known| normalize_name(known) == name)
-}
-
-/// Normalizes a field name by lowercasing it and removing everything except letters, digits and
-/// dots.
-pub(crate) fn normalize_name(name: &str) -> String {
-    let letters = name.chars().filter(|c| c.is_alphanumeric() || *c == '.');
-    letters.flat_map(char::to_lowercase).collect()
-}
-
 impl Fields {
     /// Detects the fields from a sample of rows.
     pub fn from_rows(rows: &[Row]) -> Self {
@@ -164,83 +58,31 @@ impl Fields {
                 names.push(name.clone());
             }
         }
-        let find = |known: &str, holds: &dyn Fn(&Row, &str) -> bool| {
-            known.split(' ').find_map(|known| {
-                let same = names
-                    .iter()
-                    .find(|name| normalize_name(name) == normalize_name(known));
-                let name = same.map_or(known, String::as_str);
-                let is_there = rows.iter().any(|row| holds(row, name));
-                is_there.then(|| name.to_owned())
-            })
+
+        let search = FieldSearch {
+            rows,
+            names: &names,
+            options,
         };
-        let holds_question = |row: &Row, name: &str| {
-            field(row, name).is_some_and(|value| {
-                text(&value).is_some_and(|text| !text.trim().is_empty())
-                    || Conversation::read(&value, options).is_some()
-            })
-        };
-        let has_words = |row: &Row, name: &str| {
-            let text = field(row, name).and_then(|value| text(&value));
-            text.is_some_and(|text| text.split_whitespace().count() >= TEXT_WORDS)
-        };
-        let mut question = find(QUESTIONS, &holds_question).or_else(|| find(TEXTS, &has_words));
-        if question.is_none() && options.more_default_fields {
-            question = find(MORE_QUESTIONS, &holds_question);
-        }
-        let holds_answer = |row: &Row, name: &str| {
-            let answers = |value: &Value| answers_as(value, options);
-            question.as_deref() != Some(name)
-                && field(row, name).is_some_and(|value| answers(&value).is_some())
-        };
-        let in_conversation = || {
-            let name = question.clone()?;
-            let ends =
-                |row: &Row| field(row, &name).is_some_and(|v| last_answer(&v, options).is_some());
-            rows.iter().any(ends).then_some(name)
-        };
-        let label = || match find(VAGUE_ANSWERS, &holds_answer) {
-            None if options.more_default_fields => find(MORE_ANSWERS, &holds_answer),
-            found => found,
-        };
-        let answer = find(ANSWERS, &holds_answer)
-            .or_else(in_conversation)
-            .or_else(label);
-        // A list named `answers` holds multiple-choice options, rather than reference answers, if
-        // another field identifies one item as correct.
-        let several = answer
-            .as_ref()
-            .filter(|name| normalize_name(name) == "answers");
-        let chosen = several.and_then(|_| find(VAGUE_ANSWERS, &holds_answer));
-        let by = |name: &String| Choices::named_by_as(rows, name, options);
-        let chosen = chosen.filter(|name| by(name).is_some());
-        let are_decisions = answer.as_deref() == Some(DECISION) && decisions::are_in(rows);
-        let label = label().filter(|label| are_decisions && decisions::has_labels(rows, label));
+        let mut question = search.question();
+        let mut answer = search.answer(question.as_deref());
+        let chosen = search.chosen(question.as_deref(), answer.as_deref());
+
         let is_unclear = question.is_none() || answer.is_none() || tools::are_described(rows);
-        let with_calls = (options.tool_calls && is_unclear).then(|| tools::fields(rows));
-        let (question, answer) = with_calls
-            .flatten()
-            .map_or((question, answer), |[question, answer]| {
-                (Some(question), Some(answer))
-            });
+        if options.tool_calls
+            && is_unclear
+            && let Some([conversation, calls]) = tools::fields(rows)
+        {
+            question = Some(conversation);
+            answer = Some(calls);
+        }
+
         Self {
             names,
             question,
-            chosen: label.or(chosen),
             answer,
-            labels: BTreeMap::new(),
-            list_labels: BTreeMap::new(),
-        }
-    }
-
-    /// Adds the class names from the metadata of the first file.
-    pub fn with_labels(self, files: &[SourceFile]) -> Self {
-        let labels = files.first().and_then(SourceFile::labels);
-        let list_labels = files.first().and_then(SourceFile::list_labels);
-        Self {
-            labels: labels.unwrap_or_default(),
-            list_labels: list_labels.unwrap_or_default(),
-            ..self
+            chosen,
+            ..Self::default()
         }
     }
 
@@ -287,6 +129,107 @@ impl Fields {
             format.answer_field = found.unwrap_or(default.answer_field);
         }
     }
+}
+
+/// Looks for fields with the usual names and fitting values in a sample of rows.
+struct FieldSearch<'a> {
+    rows: &'a [Row],
+    names: &'a [String],
+    options: &'a ReaderOptions,
+}
+
+impl FieldSearch<'_> {
+    fn question(&self) -> Option<String> {
+        if let Some(name) = self.find(QUESTIONS, None, is_question_value) {
+            return Some(name);
+        }
+        if let Some(name) = self.find(TEXTS, None, |value, _| is_document(value)) {
+            return Some(name);
+        }
+        if !self.options.more_default_fields {
+            return None;
+        }
+        self.find(MORE_QUESTIONS, None, is_question_value)
+    }
+
+    fn answer(&self, question: Option<&str>) -> Option<String> {
+        if let Some(name) = self.find(ANSWERS, question, is_answer_value) {
+            return Some(name);
+        }
+        if let Some(name) = question
+            && self.any_value(name, ends_with_reply)
+        {
+            return Some(name.to_owned());
+        }
+        self.label(question)
+    }
+
+    fn label(&self, question: Option<&str>) -> Option<String> {
+        let found = self.find(VAGUE_ANSWERS, question, is_answer_value);
+        if found.is_some() || !self.options.more_default_fields {
+            return found;
+        }
+        self.find(MORE_ANSWERS, question, is_answer_value)
+    }
+
+    /// Finds the field for [`Fields::chosen`].
+    fn chosen(&self, question: Option<&str>, answer: Option<&str>) -> Option<String> {
+        let answer = answer?;
+        if answer == DECISION && decisions::are_in(self.rows) {
+            let label = self.label(question)?;
+            return decisions::has_labels(self.rows, &label).then_some(label);
+        }
+
+        // A list named `answers` holds multiple-choice options, rather than reference answers, if
+        // another field identifies one item as correct.
+        if normalize_name(answer) != "answers" {
+            return None;
+        }
+        let name = self.find(VAGUE_ANSWERS, question, is_answer_value)?;
+        let names_choice = Choices::named_by_as(self.rows, &name, self.options).is_some();
+        names_choice.then_some(name)
+    }
+
+    /// Returns the first of the space-separated `candidates` that has a fitting value in some row, as
+    /// the dataset spells it.
+    fn find(&self, candidates: &str, excluded: Option<&str>, fits: ValueTest) -> Option<String> {
+        for candidate in candidates.split(' ') {
+            let normalized = normalize_name(candidate);
+            let spelled = self
+                .names
+                .iter()
+                .find(|name| normalize_name(name) == normalized);
+            let name = spelled.map_or(candidate, String::as_str);
+            if excluded != Some(name) && self.any_value(name, fits) {
+                return Some(name.to_owned());
+            }
+        }
+        None
+    }
+
+    fn any_value(&self, name: &str, fits: ValueTest) -> bool {
+        let mut values = self.rows.iter().filter_map(|row| field(row, name));
+        values.any(|value| fits(&value, self.options))
+    }
+}
+
+type ValueTest = fn(&Value, &ReaderOptions) -> bool;
+
+fn is_question_value(value: &Value, options: &ReaderOptions) -> bool {
+    text(value).is_some_and(|text| !text.trim().is_empty())
+        || Conversation::read(value, options).is_some()
+}
+
+fn is_document(value: &Value) -> bool {
+    text(value).is_some_and(|text| text.split_whitespace().count() >= TEXT_WORDS)
+}
+
+fn is_answer_value(value: &Value, options: &ReaderOptions) -> bool {
+    answers_as(value, options).is_some()
+}
+
+fn ends_with_reply(value: &Value, options: &ReaderOptions) -> bool {
+    last_answer(value, options).is_some()
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ pub struct Filter {
     values: Vec<Value>,
 }
 
+const IN: &str = " in ";
 const EQUAL: Accepted = &[Some(Equal)];
 /// Longer operators come first, so that `<=` isn't parsed as `<`.
 const COMPARISONS: [(&str, Accepted); 6] = [
@@ -42,51 +43,44 @@ impl Filter {
     /// number, text in double quotes, `true`, `false`, `null`; after `in` a list). FIELD may be a
     /// path (`extra.level`).
     pub fn parse(text: &str) -> Result<Self, DataError> {
-        let bad = |message: &str| {
+        Self::parse_condition(text).map_err(|message| {
             DataError::Other(format!(
                 "data.filter: {text:?}: {message}; write FIELD OP VALUE, e.g. level <= 2, subject == \"Algebra\" or \
                  source in [\"amc\", \"aime\"]"
             ))
-        };
-        let comparison = text.char_indices().find_map(|(at, _)| {
-            let mut known = COMPARISONS.iter();
-            let (name, accepted) = known.find(|(name, _)| text[at..].starts_with(name))?;
-            Some((at, name.len(), *accepted))
-        });
-        // A field's name may contain the word, as in `cost in USD > 5`.
-        let is_operator = |(at, word): &(usize, &str)| {
-            comparison.is_none() || text[at + word.len()..].trim_start().starts_with('[')
-        };
-        let list = text.match_indices(" in ").find(is_operator);
-        let list = list.map(|(at, word)| (at, word.len(), EQUAL));
-        let list = list.filter(|(at, ..)| comparison.is_none_or(|(other, ..)| *at < other));
-        let Some((at, length, accepted)) = list.or(comparison) else {
-            return Err(bad("there is no ==, !=, <, <=, >, >= or in operator"));
-        };
-        let field = text[..at].trim();
+        })
+    }
+
+    fn parse_condition(text: &str) -> Result<Self, &'static str> {
+        let operator =
+            find_operator(text).ok_or("there is no ==, !=, <, <=, >, >= or in operator")?;
+        let field = text[..operator.start].trim();
         if field.is_empty() {
-            return Err(bad("there is no field before the comparison"));
+            return Err("there is no field before the comparison");
         }
-        let value: Value = serde_json::from_str(text[at + length..].trim()).map_err(|_| {
-            bad(
+
+        let operand = text[operator.start + operator.symbol.len()..].trim();
+        let Ok(value) = serde_json::from_str::<Value>(operand) else {
+            return Err(
                 "the value must be a number, a string in double quotes, true, false, null or a \
                  list of these",
-            )
-        })?;
-        let values = match (list, value) {
-            (Some(_), Value::Array(items)) => items,
-            (Some(_), _) => return Err(bad("`in` must be followed by a list")),
-            (None, Value::Array(_) | Value::Object(_)) => {
-                return Err(bad(
-                    "this operator takes a single value; to compare with a list write `in`",
-                ));
-            }
-            (None, value) => vec![value],
+            );
         };
+        let values = match value {
+            Value::Array(items) if operator.symbol == IN => items,
+            _ if operator.symbol == IN => return Err("`in` must be followed by a list"),
+            Value::Array(_) | Value::Object(_) => {
+                return Err(
+                    "this operator takes a single value; to compare with a list write `in`",
+                );
+            }
+            value => vec![value],
+        };
+
         Ok(Self {
             text: text.to_owned(),
             field: field.to_owned(),
-            accepted,
+            accepted: operator.accepted,
             values,
         })
     }
@@ -115,6 +109,47 @@ impl Filter {
             "data.filter: {text:?}: no row of {source} has a field {field:?}; the available fields are {fields}"
         ))
     }
+}
+
+/// An operator, and its position in a condition.
+struct Operator {
+    start: usize,
+    symbol: &'static str,
+    accepted: Accepted,
+}
+
+fn find_operator(text: &str) -> Option<Operator> {
+    let comparison = first_comparison(text);
+    for (start, _) in text.match_indices(IN) {
+        // A field's name may contain the word, as in `cost in USD > 5`.
+        let precedes_list = text[start + IN.len()..].trim_start().starts_with('[');
+        if comparison
+            .as_ref()
+            .is_none_or(|other| precedes_list && start < other.start)
+        {
+            return Some(Operator {
+                start,
+                symbol: IN,
+                accepted: EQUAL,
+            });
+        }
+    }
+    comparison
+}
+
+fn first_comparison(text: &str) -> Option<Operator> {
+    for (start, _) in text.char_indices() {
+        for (symbol, accepted) in COMPARISONS {
+            if text[start..].starts_with(symbol) {
+                return Some(Operator {
+                    start,
+                    symbol,
+                    accepted,
+                });
+            }
+        }
+    }
+    None
 }
 
 /// Compares numbers by value and strings lexicographically. Returns `None` for incomparable values.

@@ -1,17 +1,15 @@
 //! Describes how rows are filtered and mapped to examples.
 
-use tina_config::{Answers, RunConfig};
+use tina_config::Answers;
 use tina_reward::{CommaStyle, task::TaskName};
 
 use super::{
     choices::{ChoiceAnswer, Choices},
-    decisions,
     parts::Parts,
     tools::ToolReader,
 };
 use crate::{
-    DataError, Fields, Filter, PromptTemplate, ReaderOptions, RowReward, rewards_need_rows,
-    rows::{Row, field, text},
+    Filter, PromptTemplate, ReaderOptions, RowReward, formats::field_names::IDS, rows::Row,
 };
 
 /// Selects the fields of a row, the templates that build the prompt from them, and the row filters.
@@ -125,90 +123,6 @@ impl RowFormat {
         }
     }
 
-    /// Returns a copy of this format with the settings that are detected from a sample of rows: the
-    /// field names, the use of decimal commas, the encoding of multiple-choice answers, and the
-    /// class names.
-    pub fn completed(&self, sample: &[Row], fields: &Fields) -> Self {
-        let mut format = self.clone();
-        if format.is_held_out {
-            format.reasoning_field.take_if(|name| !fields.has(name));
-        }
-        if format.is_task || format.is_tokenized {
-            return format;
-        }
-        if !sample.is_empty() {
-            fields.complete(&mut format);
-        }
-        // A record can look like a tool call, but a task with its own metrics knows what it is.
-        let has_own_targets = format.task.is_some_and(TaskName::has_own_metrics);
-        format.tools = if has_own_targets || !format.question_fields.is_empty() {
-            None
-        } else {
-            ToolReader::detect(sample, &format)
-        };
-        if format.tools.is_some() {
-            return format;
-        }
-        let mut are_labels = false;
-        if format.options.context_fields {
-            format.parts = Parts::detect(sample, &fields.names, &format);
-            let in_lists = || {
-                format
-                    .task
-                    .and_then(|_| fields.list_labels.get(&format.answer_field))
-            };
-            let names = fields.labels.get(&format.answer_field).or_else(in_lists);
-            let names = names.cloned().unwrap_or_default();
-            // Single-character class names are choice letters, not labels.
-            are_labels = names.iter().any(|name| name.len() > 1);
-            // If the template lists the class numbers, the model should answer with a number.
-            let are_in_prompt =
-                (0..names.len()).all(|number| self.template.contains_word(&number.to_string()));
-            format.label_names = if are_in_prompt { Vec::new() } else { names };
-        }
-        if format.options.more_default_fields {
-            format.filter.extend(decisions::filter(sample, &format));
-        }
-        let reference = |row| text(&*field(row, &format.answer_field)?);
-        let references: Vec<String> = sample.iter().filter_map(reference).collect();
-        format.comma = CommaStyle::detect(references.iter().map(String::as_str));
-        if !has_own_targets
-            && format.answer_fields.is_empty()
-            // Features that are named like choices, such as `A` and `B`, are no choices.
-            && !format.question_fields.iter().any(|name| Choices::are_in(sample, name, format.options))
-        {
-            let by = Choices::named_by_as(sample, &format.answer_field, format.options);
-            // If the prompt template already shows the choices, keep the reference answers as the
-            // dataset has them. Answers that are indices are still converted, because an index
-            // means nothing to the model.
-            let mut shown = format.template.fields();
-            let shown = shown.any(|name| Choices::are_in(sample, name, format.options));
-            let by =
-                by.filter(|by| !are_labels && (!shown || matches!(by, ChoiceAnswer::Index(_))));
-            format.choice_answer = by;
-        }
-        format
-    }
-
-    /// Returns the format for function-calling rows, or `None` if the run has no tools or the rows
-    /// contain no tool calls.
-    pub fn for_tool_calls(
-        config: &RunConfig,
-        sample: &[Row],
-        fields: &Fields,
-    ) -> Result<Option<Self>, DataError> {
-        let Some(tools) = ToolReader::from_config(config)? else {
-            return Ok(None);
-        };
-        let (data, template) = (&config.data, PromptTemplate::field("question"));
-        let format = Self {
-            tools: Some(tools),
-            keep_row: rewards_need_rows(config),
-            ..Self::new(&data.question_field, &data.answer_field, template)
-        };
-        Ok(Some(format.completed(sample, fields)).filter(|format| format.tools.is_some()))
-    }
-
     /// Whether it is an error if this row has no reference answer.
     pub(crate) fn needs_answer_in(&self, row: &Row) -> bool {
         let mut rewards = self.rewards.iter();
@@ -268,7 +182,9 @@ impl RowFormat {
         }
         let are_in_prompt = self.choice_answer.is_some() && self.template.has_question();
         let choices = if are_in_prompt {
-            sample.iter().find_map(self.options.find_choices)
+            sample
+                .iter()
+                .find_map(|row| Choices::find(row, self.options))
         } else {
             None
         };
@@ -285,6 +201,3 @@ impl RowFormat {
         others.cloned().collect()
     }
 }
-
-/// Names of the field that holds an example's id.
-pub(crate) const IDS: [&str; 3] = ["id", "ID", "Id"];

@@ -2,11 +2,15 @@
 
 use serde_json::{Value, json};
 
-use super::{
-    conversation::{Conversation, last_answer},
-    transcript::split_transcript,
+use super::transcript::split_transcript;
+use crate::{
+    ReaderOptions,
+    formats::{
+        conversation::{Conversation, last_answer},
+        object::cell,
+    },
+    rows::text,
 };
-use crate::{ReaderOptions, formats::object::cell, rows::text};
 
 const SPEAKER_KEYS: [&str; 9] = [
     "speaker", "role", "from", "author", "sender", "agent", "actor", "user", "id",

@@ -1,94 +1,14 @@
-//! Reads a row's target in the form that [`tina_reward::task`] examines and writes, and merges the rows that
-//! have the same input.
-
-use std::collections::HashMap;
+//! Reads a row's target in the form that [`tina_reward::task`] examines and writes.
 
 use serde_json::{Map, Value};
-use tina_reward::{
-    CommaStyle, ReferenceAnswer,
-    task::{RawTarget, TaskName, join_tokens},
-};
+use tina_reward::task::{RawTarget, TaskName};
 
-use super::{
-    conversation::{last_answer, last_reply},
-    fields::normalize_name,
-};
+use super::cells::{parsed, tokens};
 use crate::{
-    Example, ReaderOptions, RowFormat,
-    formats::object::cell,
-    looks::mostly,
-    rows::{Row, field, question, text},
+    ReaderOptions, RowFormat,
+    formats::conversation::{last_answer, last_reply},
+    rows::{Row, field},
 };
-
-/// Names of fields that hold a text as a list of its tokens.
-const TOKEN_FIELDS: [&str; 3] = ["tokens", "words", "token"];
-/// Under any other name, a list of single words counts as tokens from this length on.
-const MIN_TOKENS: usize = 5;
-
-/// Returns the tokens of a field that holds a text as a list of tokens.
-pub fn tokens(row: &Row, name: &str) -> Option<Vec<String>> {
-    // A text without a bracket holds no list. Most rows end here, before the slower checks.
-    let text_of_field = row.get(name).and_then(Value::as_str);
-    if text_of_field.is_some_and(|text| !text.contains(['[', '(', '{'])) {
-        return None;
-    }
-    let value = parsed(field(row, name)?.into_owned());
-    let items = value.as_array().filter(|items| !items.is_empty())?;
-    let items: Vec<String> = items.iter().map(text).collect::<Option<_>>()?;
-    let are_words = items.len() >= MIN_TOKENS && !items.iter().any(|item| item.contains(' '));
-    let is_named = TOKEN_FIELDS.contains(&&*normalize_name(name));
-    (are_words || is_named || is_beside_tags(row, name)).then_some(items)
-}
-
-/// Returns a field as the text that a task's prompt has. Tokens and sentences are joined, and a
-/// structure, such as the triples to describe, is written as JSON.
-pub fn input_text(row: &Row, name: &str) -> Option<String> {
-    if let Some(tokens) = tokens(row, name) {
-        return Some(join_tokens(&tokens));
-    }
-    let value = field(row, name)?;
-    let listed = value
-        .as_str()
-        .and_then(cell)
-        .and_then(|list| sentences(&list));
-    let is_filled = value.as_array().is_some_and(|items| !items.is_empty()) || value.is_object();
-    listed
-        .or_else(|| sentences(&value))
-        .or_else(|| question(&value))
-        .or_else(|| is_filled.then(|| value.to_string()))
-}
-
-/// Joins a text that a dataset stores as a list of sentences.
-fn sentences(value: &Value) -> Option<String> {
-    let items: Vec<String> = value.as_array()?.iter().map(text).collect::<Option<_>>()?;
-    let items: Vec<&str> = items.iter().map(|item| item.trim()).collect();
-    (!items.is_empty() && mostly(&items, |item| item.ends_with(['.', '!', '?'])))
-        .then(|| items.join(" "))
-}
-
-/// Whether another field of the row is a list of the same length, as tags are for their tokens.
-fn is_beside_tags(row: &Row, name: &str) -> bool {
-    let length = |value: &Value| value.as_array().map(Vec::len);
-    let own = row.get(name).and_then(length);
-    let mut others = row.iter().filter(|(other, _)| *other != name);
-    own.is_some() && others.any(|(_, value)| length(value) == own)
-}
-
-/// Parses a text that holds a JSON or Python literal. Any other value is returned unchanged.
-pub fn parsed(value: Value) -> Value {
-    let Some(text) = value.as_str() else {
-        return value;
-    };
-    // A chat model's JSON is often in a code fence.
-    // OpenAI's legacy format ended each completion with a stop word.
-    let text = text.trim().trim_end_matches("END");
-    let fenced = text
-        .trim()
-        .strip_suffix("```")
-        .and_then(|text| text.strip_prefix("```"));
-    let text = fenced.map_or(text, |text| text.trim_start_matches("json"));
-    cell(text).unwrap_or(value)
-}
 
 /// Returns the value of a row's target, or the name of the field that the row lacks.
 pub(crate) fn value<'a>(row: &Row, format: &'a RowFormat) -> Result<Value, &'a str> {
@@ -159,35 +79,6 @@ pub(crate) fn raw(
         texts,
         input: input.to_owned(),
     }
-}
-
-/// Merges examples that have the same prompt into the first of them.
-pub(crate) fn merge(examples: Vec<Example>, task: TaskName, comma: CommaStyle) -> Vec<Example> {
-    let mut places: HashMap<Vec<String>, usize> = HashMap::new();
-    let mut merged: Vec<(Example, Vec<ReferenceAnswer>)> = Vec::new();
-    for example in examples {
-        let turns = example.earlier.iter().map(|turn| turn.text().to_owned());
-        let key = turns.chain([example.prompt.clone()]).collect();
-        let place = *places.entry(key).or_insert(merged.len());
-        match merged.get_mut(place) {
-            Some((_, others)) => others.push(example.answer),
-            None => merged.push((example, Vec::new())),
-        }
-    }
-    let finish = |(mut example, others): (Example, Vec<ReferenceAnswer>)| {
-        if !others.is_empty() {
-            let all = [&example.answer]
-                .into_iter()
-                .chain(&others)
-                .flat_map(ReferenceAnswer::each);
-            let texts = all
-                .map(|one| one.text().to_owned())
-                .filter(|text| !text.is_empty());
-            example.answer = ReferenceAnswer::any_of(&task.task().merge(texts.collect()), comma);
-        }
-        example
-    };
-    merged.into_iter().map(finish).collect()
 }
 
 #[cfg(test)]

@@ -18,7 +18,6 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-pub use list::ToolList;
 use messages::{Dialogue, TargetResponse, are_calls, message_text, up_to_call};
 use serde_json::Value;
 use tina_config::RunConfig;
@@ -26,10 +25,12 @@ use tina_model_files::ChatMessage;
 
 use super::traces::reasoning_of;
 use crate::{
-    DataError, ReaderOptions, RowFormat,
+    DataError, ReaderOptions,
     formats::object::cell,
     rows::{Row, field, text},
 };
+
+pub use list::ToolList;
 
 /// Names of the field with a row's tool definitions.
 const TOOLS: [&str; 3] = ["tools", "functions", "function"];
@@ -89,13 +90,13 @@ pub(crate) struct ToolRow {
 #[derive(Clone, Debug, Default)]
 pub struct ToolReader {
     /// The default tools, for rows that don't define their own.
-    given: Arc<ToolList>,
-    known: Arc<Mutex<HashMap<String, Arc<ToolList>>>>,
+    pub(super) given: Arc<ToolList>,
+    pub(super) known: Arc<Mutex<HashMap<String, Arc<ToolList>>>>,
     /// Whether the run has a reward that scores tool calls, or `None` if there is no config yet.
     /// Such a reward can't score a text response to a tool result. A conversation that ends with
     /// such a response is therefore truncated, so that its last tool call becomes the target.
-    rewards_calls: Option<bool>,
-    options: &'static ReaderOptions,
+    pub(super) rewards_calls: Option<bool>,
+    pub(super) options: &'static ReaderOptions,
 }
 
 impl ToolList {
@@ -153,33 +154,6 @@ impl ToolReader {
             given: Arc::new(given),
             ..Self::default()
         }
-    }
-
-    /// Returns a tool call reader if the sampled rows are function-calling data. If the config has
-    /// no tools and no tool call reward, the rows must contain actual tool calls.
-    pub(crate) fn detect(rows: &[Row], format: &RowFormat) -> Option<Self> {
-        if !format.options.tool_calls || !format.is_chat {
-            return None;
-        }
-        let Some(reader) = &format.tools else {
-            let mut values = rows.iter().flat_map(Row::values);
-            return values.any(is_dialogue).then(|| Self {
-                options: format.options,
-                ..Self::default()
-            });
-        };
-        let reader = Self {
-            rewards_calls: reader.rewards_calls.or(Some(true)),
-            options: format.options,
-            ..reader.clone()
-        };
-        let fields = [&*format.question_field, &*format.answer_field];
-        let has_calls = |row| reader.read(row, fields).is_ok_and(|row| row.has_calls);
-        // Also accept rows whose tool calls fail to parse, so that the user sees the parse error.
-        let fits = !reader.given.functions().is_empty()
-            || rows.iter().any(has_calls)
-            || rows.iter().flat_map(Row::values).any(is_dialogue);
-        fits.then_some(reader)
     }
 
     fn shared(&self, value: &Value) -> Result<Arc<ToolList>, String> {
@@ -336,7 +310,7 @@ fn has_calls(message: &Value) -> bool {
 
 /// Returns whether a value is a conversation with structured tool calls, in the format of OpenAI or
 /// LLaMA-Factory or as content parts.
-fn is_dialogue(value: &Value) -> bool {
+pub(super) fn is_dialogue(value: &Value) -> bool {
     let is_call = |turn: &Value| has_calls(turn) || turn["from"] == "function_call";
     let is_turn = |turn: &Value| turn["role"].is_string() || turn["from"].is_string();
     let turns = value.as_array().into_iter().flatten();

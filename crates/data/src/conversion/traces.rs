@@ -1,4 +1,4 @@
-//! Reads the reasoning of a dataset's messages, and keeps what SFT needs of it.
+//! Reads the reasoning of a row, and keeps what SFT needs of it.
 
 use std::borrow::Cow;
 
@@ -6,15 +6,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
 use tina_reply::ThinkBlock;
-use tina_reward::ReferenceAnswer;
 
 use crate::{
-    Prompt, RowFormat,
+    formats::reasoning::part_text,
     rows::{Row, field, shown},
 };
-
-/// The keys under which APIs and datasets store the reasoning of a message.
-const REASONING_KEYS: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
 
 /// The reasoning of an example that is in neither its prompt nor its reference answer. Runs store
 /// it as JSON with these field names.
@@ -67,8 +63,11 @@ pub(crate) fn joined<'a>(reasoning: Option<&str>, answer: &'a str) -> Cow<'a, st
 }
 
 /// Reads a row's `data.reasoning_field`. A row may lack a trace, as in datasets for hybrid models.
-pub(crate) fn read_trace(row: &Row, format: &RowFormat) -> Result<Option<String>, String> {
-    let Some(name) = &format.reasoning_field else {
+pub(crate) fn read_trace(
+    row: &Row,
+    reasoning_field: Option<&str>,
+) -> Result<Option<String>, String> {
+    let Some(name) = reasoning_field else {
         return Ok(None);
     };
     let value = field(row, name).unwrap_or_default();
@@ -88,71 +87,4 @@ pub(crate) fn read_trace(row: &Row, format: &RowFormat) -> Result<Option<String>
     let block = ThinkBlock::at_start(&text).or_else(|| ThinkBlock::in_thought_markers(&text));
     let trace = block.map_or(&*text, |block| block.reasoning).trim();
     Ok((!trace.is_empty()).then(|| trace.to_owned()))
-}
-
-/// Moves a thought between a dataset's own markers from the reference answer to the traces, so that
-/// SFT writes it in the model's think tags. Returns whether there was one.
-pub(crate) fn extract_marked_thought(prompt: &mut Prompt) -> bool {
-    let references = prompt.reference.each();
-    let Some(first) = ThinkBlock::in_thought_markers(references[0].text()) else {
-        return false;
-    };
-    prompt
-        .traces
-        .reasoning
-        .get_or_insert_with(|| first.reasoning.to_owned());
-
-    let mut answers = Vec::new();
-    for text in references.iter().map(ReferenceAnswer::text) {
-        let rest = ThinkBlock::in_thought_markers(text).and_then(|block| block.rest);
-        answers.push(rest.unwrap_or(text).to_owned());
-    }
-    prompt.reference = ReferenceAnswer::any_of(&answers, prompt.reference.comma());
-    true
-}
-
-/// Reads the reasoning that a dataset's message has in a field or in parts of its content.
-pub(crate) fn read_reasoning(message: &Value) -> Option<String> {
-    let mut fields = REASONING_KEYS
-        .iter()
-        .filter_map(|key| message[*key].as_str());
-    if let Some(field) = fields.find(|text| !text.trim().is_empty()) {
-        // Some datasets keep the tags in the field.
-        let reasoning = ThinkBlock::at_start(field).map_or(field, |block| block.reasoning);
-        return Some(reasoning.to_owned());
-    }
-
-    let parts = message
-        .get("parts")
-        .or(message.get("content"))?
-        .as_array()?;
-    let texts: Vec<String> = parts.iter().filter_map(reasoning_part).collect();
-    Some(texts.join("\n")).filter(|text| !text.trim().is_empty())
-}
-
-/// Returns the text of a content part that holds reasoning, in the format of Anthropic, Gemini,
-/// Mistral or LLaMA-Factory. The text of redacted reasoning is empty.
-pub(crate) fn reasoning_part(part: &Value) -> Option<String> {
-    let has_type = matches!(
-        part["type"].as_str(),
-        Some("reasoning" | "thinking" | "redacted_thinking")
-    );
-    if !has_type && part["thought"] != true {
-        return None;
-    }
-    Some(part_text(part))
-}
-
-/// Collects the text of a content part, which may itself consist of parts.
-fn part_text(part: &Value) -> String {
-    match part {
-        Value::String(text) => text.clone(),
-        Value::Array(parts) => parts.iter().map(part_text).collect::<Vec<_>>().join("\n"),
-        Value::Object(fields) => {
-            let keys = REASONING_KEYS.iter().chain(&["text", "value", "content"]);
-            let mut texts = keys.filter_map(|key| fields.get(*key)).map(part_text);
-            texts.find(|text| !text.is_empty()).unwrap_or_default()
-        }
-        _ => String::new(),
-    }
 }

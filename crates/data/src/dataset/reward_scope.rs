@@ -4,7 +4,11 @@
 use tina_config::{ConfigReader, RunConfig};
 use tina_reward::Reward;
 
-use crate::{DataError, Dataset, Filter, Source, rows::Row};
+use crate::{
+    Filter, Source,
+    conversion::row_reward::{filter_of, keeps},
+    sources::spec::{is_named, reward_applies},
+};
 
 /// The examples to which a reward applies.
 #[derive(Clone, Debug, Default)]
@@ -16,7 +20,7 @@ pub struct RewardScope {
 
 impl RewardScope {
     pub fn new(config: &RunConfig, reward: &Reward) -> Self {
-        let excluded = sources(config).filter(|source| !applies(reward, source));
+        let excluded = sources(config).filter(|source| !reward_applies(reward, source));
         Self {
             excluded_prefixes: excluded
                 .map(|source| format!("{}/", source.name()))
@@ -35,66 +39,6 @@ impl RewardScope {
         self.filter.is_empty()
             || keeps(&self.filter, &serde_json::from_str(row).unwrap_or_default())
     }
-}
-
-/// The conditions of a reward, and what the reward needs of the rows that meet them.
-#[derive(Clone, Debug)]
-pub struct RowReward {
-    pub filter: Vec<Filter>,
-    pub needs_answer: bool,
-}
-
-impl RowReward {
-    pub(crate) fn new(reward: &Reward) -> Self {
-        Self {
-            filter: filter_of(reward),
-            needs_answer: reward.kind.rule().verifier().is_some(),
-        }
-    }
-
-    pub(crate) fn applies_to(&self, row: &Row) -> bool {
-        keeps(&self.filter, row)
-    }
-}
-
-/// Parses a reward's conditions. [`check`] has reported those that are invalid.
-fn filter_of(reward: &Reward) -> Vec<Filter> {
-    reward
-        .filter
-        .iter()
-        .flat_map(|text| Filter::parse(text))
-        .collect()
-}
-
-fn keeps(filter: &[Filter], row: &Row) -> bool {
-    filter.iter().all(|condition| condition.keeps(row))
-}
-
-/// Fails if a reward's filter matches no example, which is most likely a misspelling.
-pub(crate) fn check_matches(config: &RunConfig, data: &Dataset) -> Result<(), DataError> {
-    for (at, reward) in config.reward.iter().enumerate() {
-        let scope = RewardScope::new(config, reward);
-        let mut examples = data.references(true);
-        if !reward.filter.is_empty() && !examples.any(|one| scope.contains(one.example_id, one.row))
-        {
-            return Err(DataError::Other(format!(
-                "reward.{at}.filter: no example has {}; correct the condition, or remove the reward",
-                reward.filter.join(" and ")
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Whether a reward applies to the examples of a dataset in `data.sources`.
-pub(crate) fn applies(reward: &Reward, source: &Source) -> bool {
-    let names = reward.sources.as_ref();
-    names.is_none_or(|names| names.iter().any(|name| is_named(source, name)))
-}
-
-fn is_named(source: &Source, name: &str) -> bool {
-    let as_source = name.parse::<Source>();
-    name == source.name() || as_source.is_ok_and(|named| named.name() == source.name())
 }
 
 fn sources(config: &RunConfig) -> impl Iterator<Item = Source> {
@@ -134,7 +78,11 @@ pub(crate) fn check(config: &RunConfig, reader: &mut ConfigReader) {
         return;
     }
     for (at, source) in sources.iter().enumerate() {
-        if !config.reward.iter().any(|reward| applies(reward, source)) {
+        if !config
+            .reward
+            .iter()
+            .any(|reward| reward_applies(reward, source))
+        {
             let message = "no reward applies to this dataset; add it to a reward's `sources`";
             reader.error_at(&format!("data.sources.{at}.source"), message);
         }

@@ -23,49 +23,35 @@ use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use tina_base::digest::{Sha256, hex};
 use tina_config::{BadRows, RunConfig, Shares};
-use tina_reward::ReferenceAnswer;
+use tina_reward::CommaStyle;
 
 use super::{
     batch_sizes::{BatchSizes, EarlierSteps},
     epochs::Epochs,
     mixture::{Mixture, MixtureHistory},
-    reward_scope,
+    reward_scope::RewardScope,
     sft_source::SftPrompts,
 };
 use crate::{
     DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderOptions, SourceReport,
-    Traces,
-    diagnostics::references::StoredReference,
     prompts::{
         packed::PackedPrompts,
-        prompt_filter::{PreparedPrompts, PromptIndex},
+        prepared::{PreparedPrompts, PromptIndex},
+        prompt::Prompt,
     },
     sources::spec::Sources,
     stream_examples,
     suites::LoadedSuite,
 };
 
-/// A rendered and tokenized example.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Prompt {
-    /// The example's id, prefixed with the name of its source if there are several sources.
-    pub id: String,
-    /// The whole text that the model continues, chat template applied.
-    pub text: String,
-    /// The token ids of `text`, which both the sampler and the learner use.
-    pub tokens: Vec<u32>,
-    pub reference: ReferenceAnswer,
-    /// The grammar for constrained decoding, or an empty string if the example has none.
-    pub grammar: String,
-    /// The example's whole row as JSON, for external reward programs.
-    pub row: Option<Arc<str>>,
-    /// The text to rewrite, without the instruction. It is empty for other tasks.
-    pub input: String,
-    /// The name of the example's dataset. It is only set for the prompts of a mixture.
-    pub source: Option<Arc<str>>,
-    /// Whether a benchmark's own verifier scores the completions, in place of the run's rewards.
-    pub is_benchmark: bool,
-    pub traces: Traces,
+/// An example's reference answer, as a dataset stores it.
+#[derive(Clone, Copy)]
+pub(crate) struct StoredReference<'a> {
+    pub(crate) example_id: &'a str,
+    pub(crate) text: &'a str,
+    pub(crate) comma: CommaStyle,
+    /// The example's row as JSON, or an empty string if the dataset doesn't keep rows.
+    pub(crate) row: &'a str,
 }
 
 /// The training and held-out prompts of a run.
@@ -125,7 +111,7 @@ impl Dataset {
         let sources = Sources::from_config(config, options)?;
         let prepared = PreparedPrompts::read(config, &sources, renderer, note)?;
         let data = Self::split(config, &sources.train, prepared)?;
-        reward_scope::check_matches(config, &data)?;
+        check_reward_filters(config, &data)?;
         Ok(Self { options, ..data })
     }
 
@@ -518,4 +504,21 @@ fn key(tokens: &[u32]) -> u64 {
     let mut hasher = DefaultHasher::new();
     tokens.hash(&mut hasher);
     hasher.finish()
+}
+
+/// Fails if a reward's filter matches no example, which is most likely a misspelling.
+fn check_reward_filters(config: &RunConfig, data: &Dataset) -> Result<(), DataError> {
+    for (at, reward) in config.reward.iter().enumerate() {
+        let scope = RewardScope::new(config, reward);
+        let mut examples = data.references(true);
+        if !reward.filter.is_empty()
+            && !examples.any(|example| scope.contains(example.example_id, example.row))
+        {
+            return Err(DataError::Other(format!(
+                "reward.{at}.filter: no example has {}; correct the condition, or remove the reward",
+                reward.filter.join(" and ")
+            )));
+        }
+    }
+    Ok(())
 }

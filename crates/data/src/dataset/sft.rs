@@ -1,71 +1,33 @@
 //! Builds the target tokens for supervised fine-tuning (SFT), which the `[sft]` section configures.
 
-pub(crate) mod block_layout;
+mod block_layout;
 mod reply_format;
 mod turns;
 
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
 
 use tina_config::{ExampleSource, RunConfig};
 use tina_model_files::{ChatMessage, TextModel};
 use tina_reply::ReplyStart;
 use tina_reward::ReferenceAnswer;
 
-pub use self::reply_format::{ReplyFormat, reference_message};
 use crate::{
     DataError, Dataset, Prompt,
-    conversion::{tokenized::TokenizedRow, traces::reasoning_of},
+    conversion::{
+        sft_example::{SftExample, SftSequence},
+        tokenized::TokenizedRow,
+        traces::reasoning_of,
+    },
     object, rows,
 };
+
+pub use self::reply_format::{ReplyFormat, reference_message};
 
 /// A placeholder for finding the assistant's response in a rendered chat template.
 const ANSWER: &str = "@answer@";
 /// The number of held-out examples on which the loss is measured. They are the same each time, so
 /// a few are enough to show its trend, and cost about as much as one training step.
 pub const HELD_OUT_LOSS_EXAMPLES: usize = 64;
-
-/// The SFT target for one prompt.
-#[derive(Clone, Debug)]
-pub struct SftExample {
-    /// The target tokens, including the end-of-turn token.
-    pub tokens: Vec<u32>,
-    /// False if rejection sampling found no correct completion for the prompt. Such an example
-    /// doesn't contribute to the loss.
-    pub is_correct: bool,
-    /// Tokens between the targets that are masked out of the loss, such as a user's later messages.
-    /// Each run of them comes with the index in `tokens` of the target that follows it.
-    pub masked: Vec<(usize, Vec<u32>)>,
-    /// The number of tokens at the end of the prompt that `tokens` and `masked` repeat, because
-    /// earlier assistant messages are targets too.
-    pub overlap: usize,
-    /// Earlier replies that need sequences of their own, because the prompt lacks their reasoning.
-    pub separate: Vec<SftSequence>,
-}
-
-#[derive(Clone, Debug)]
-pub struct SftSequence {
-    pub prompt: Vec<u32>,
-    pub target: Vec<u32>,
-}
-
-impl SftExample {
-    /// Creates an example that is trained on in full.
-    pub fn new(tokens: Vec<u32>) -> Self {
-        Self {
-            tokens,
-            is_correct: true,
-            masked: Vec::new(),
-            overlap: 0,
-            separate: Vec::new(),
-        }
-    }
-
-    /// Returns the number of tokens that follow the prompt.
-    fn length(&self) -> usize {
-        let masked = self.masked.iter().map(|(_, tokens)| tokens.len());
-        self.tokens.len() + masked.sum::<usize>()
-    }
-}
 
 /// The examples of a run's SFT steps.
 #[derive(Clone, Debug, Default)]
@@ -88,48 +50,52 @@ pub fn sft_schedule(
     data: &Dataset,
     own: &HashMap<Vec<u32>, SftExample>,
 ) -> Result<SftSchedule, DataError> {
-    let steps = 1..=config.sft.steps;
-    let steps = steps.take_while(|step| config.is_offline_sft_step(*step));
     let writer = TargetWriter::new(config, model);
-    let of_step = |step| {
-        let example = |prompt: &Prompt| match own.get(&prompt.tokens) {
-            Some(own) => Ok(own.clone()),
-            None => writer.example(prompt, step).map_err(|message| {
-                DataError::Other(format!(
-                    "sft: example {} can't be used: {message}",
-                    prompt.id
-                ))
-            }),
-        };
-        let prompts = data.prompts_of_step(step);
-        prompts.iter().map(|prompt| example(prompt)).collect()
-    };
-    let steps: Vec<Vec<SftExample>> = steps.map(of_step).collect::<Result<_, _>>()?;
+    let mut schedule = SftSchedule::default();
+    for step in 1..=config.sft.steps {
+        if !config.is_offline_sft_step(step) {
+            break;
+        }
+
+        let mut examples = Vec::new();
+        for prompt in data.prompts_of_step(step) {
+            if let Some(example) = own.get(&prompt.tokens) {
+                examples.push(example.clone());
+                continue;
+            }
+            let example = writer.example(&prompt, step);
+            examples.push(example.map_err(|reason| unusable_example(&prompt.id, &reason))?);
+            if schedule.warning.is_none() && writer.drops_reasoning(&prompt) {
+                schedule.warning = Some(dropped_reasoning_warning(&prompt.id));
+            }
+        }
+        schedule.steps.push(examples);
+    }
+
     // Rejection sampling doesn't train on the dataset's answers, so their loss would say nothing.
     // The same holds for the held-out answers if SFT trains on those of another dataset.
     let sft = &config.sft;
     let has_like_targets = sft.source.is_none() || sft.solution_field.is_some();
-    let is_measured = !steps.is_empty() && sft.from == ExampleSource::Answers && has_like_targets;
-    let held_out = data.held_out(if is_measured {
-        HELD_OUT_LOSS_EXAMPLES
-    } else {
-        0
-    });
-    // A held-out example without a usable target is still evaluated, but has no loss.
-    let with_target =
-        |prompt: &Arc<Prompt>| Some((prompt.tokens.clone(), writer.example(prompt, 0).ok()?));
-    let held_out = held_out.iter().filter_map(with_target).collect();
+    if !schedule.steps.is_empty() && sft.from == ExampleSource::Answers && has_like_targets {
+        for prompt in data.held_out(HELD_OUT_LOSS_EXAMPLES) {
+            // A held-out example without a usable target is still evaluated, but has no loss.
+            if let Ok(example) = writer.example(&prompt, 0) {
+                schedule.held_out.push((prompt.tokens.clone(), example));
+            }
+        }
+    }
+    Ok(schedule)
+}
 
-    let mut prompts = (1..=steps.len() as u64).flat_map(|step| data.prompts_of_step(step));
-    let dropped = prompts.find(|one| !own.contains_key(&one.tokens) && writer.drops_reasoning(one));
-    let warning = dropped.map(|prompt| format!(
-        "sft: the chat template turns thinking off, so targets such as that of example {} are trained \
-         without their reasoning; to train on it, turn thinking on in data.chat_template_kwargs", prompt.id));
-    Ok(SftSchedule {
-        steps,
-        held_out,
-        warning,
-    })
+fn unusable_example(id: &str, reason: &str) -> DataError {
+    DataError::Other(format!("sft: example {id} can't be used: {reason}"))
+}
+
+fn dropped_reasoning_warning(id: &str) -> String {
+    format!(
+        "sft: the chat template turns thinking off, so targets such as that of example {id} are trained \
+         without their reasoning; to train on it, turn thinking on in data.chat_template_kwargs"
+    )
 }
 
 /// Tokenizes the targets of a run's prompts.

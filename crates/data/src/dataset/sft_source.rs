@@ -5,7 +5,7 @@ use std::{collections::HashSet, ops::Range};
 use tina_config::RunConfig;
 
 use super::epochs::Epochs;
-use crate::{DataError, prompts::prompt_filter::SourcePrompts};
+use crate::{DataError, prompts::prepared::SourcePrompts};
 
 /// The default value supplies no step.
 #[derive(Clone, Debug, Default)]

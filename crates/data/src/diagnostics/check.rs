@@ -39,79 +39,101 @@ fn question_fields_conflict(config: &RunConfig) -> Option<String> {
 /// Reports an error for each source, template or filter that doesn't parse.
 pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
     reward_scope::check(config, reader);
+    check_conflicts(config, reader);
+    check_sources(config, reader);
+
+    let data = &config.data;
+    check_template("data.prompt_template", &data.prompt_template, reader);
+    check_template("data.answer_template", &data.answer_template, reader);
+    check_filter("data.filter", &data.filter, reader);
+
+    for (index, source) in data.sources.iter().enumerate() {
+        let section = format!("data.sources.{index}");
+        if let Some(template) = &source.prompt_template {
+            check_template(&format!("{section}.prompt_template"), template, reader);
+        }
+        if let Some(template) = &source.answer_template {
+            check_template(&format!("{section}.answer_template"), template, reader);
+        }
+        if let Some(filter) = &source.filter {
+            check_filter(&format!("{section}.filter"), filter, reader);
+        }
+    }
+}
+
+/// Reports the keys that can't be combined with others.
+fn check_conflicts(config: &RunConfig, reader: &mut ConfigReader) {
     if let Some(conflict) = question_fields_conflict(config) {
         reader.error_at("data.question_fields", conflict);
     }
+
     let data = &config.data;
-    let mut report_error = |key: &str, message: String| reader.error_at(key, message);
     if !data.answer_fields.is_empty()
         && !matches!(
             data.task,
             Some(TaskName::Record | TaskName::Labels | TaskName::Text | TaskName::Rewrite)
         )
     {
-        report_error(
+        reader.error_at(
             "data.answer_fields",
             "needs data.task = \"record\", \"labels\", \"text\" or \"rewrite\"".to_owned(),
         );
     }
     if !data.answer_fields.is_empty() && data.answer_field != "answer" {
-        report_error(
+        reader.error_at(
             "data.answer_fields",
             "replaces data.answer_field; remove one of them".to_owned(),
         );
     }
+
     let has_no_reply = data.tokenized || data.task == Some(TaskName::Document);
     if data.reasoning_field.is_some() && has_no_reply {
         let message = "tokenized rows and documents are trained on as they are; remove this key";
-        report_error("data.reasoning_field", message.to_owned());
+        reader.error_at("data.reasoning_field", message.to_owned());
     }
     if config.sft.reasoning_field.is_some() && config.sft.source.is_none() {
         let message = "needs sft.source; for the dataset of [data], set data.reasoning_field";
-        report_error("sft.reasoning_field", message.to_owned());
+        reader.error_at("sft.reasoning_field", message.to_owned());
     }
+
     if data.task == Some(TaskName::Document) && data.chat {
-        report_error(
+        reader.error_at(
             "data.task",
             "a document is no conversation; set data.chat = false".to_owned(),
         );
     }
-    let sources = data.sources.iter().enumerate();
-    let sources = sources.map(|(at, own)| (format!("data.sources.{at}.source"), &own.source));
-    let one = data.source.iter().map(|s| ("data.source".to_owned(), s));
-    let held_out = data.held_out_source.iter();
-    let held_out = held_out.map(|s| ("data.held_out_source".to_owned(), s));
-    let sft = config
-        .sft
-        .source
-        .iter()
-        .map(|s| ("sft.source".to_owned(), s));
-    for (key, source) in sources.chain(one).chain(held_out).chain(sft) {
-        if let Err(error) = source.parse::<Source>() {
-            report_error(&key, error.to_string());
+}
+
+fn check_sources(config: &RunConfig, reader: &mut ConfigReader) {
+    for (index, section) in config.data.sources.iter().enumerate() {
+        if let Err(error) = section.source.parse::<Source>() {
+            reader.error_at(&format!("data.sources.{index}.source"), error.to_string());
         }
     }
-    let mut texts = |scope: &str, templates: [Option<&String>; 2], filter: &[String]| {
-        for (key, template) in ["prompt_template", "answer_template"].iter().zip(templates) {
-            if let Some(Err(message)) = template.map(|text| PromptTemplate::parse(text)) {
-                report_error(&format!("{scope}.{key}"), message);
-            }
+
+    for (key, source) in [
+        ("data.source", &config.data.source),
+        ("data.held_out_source", &config.data.held_out_source),
+        ("sft.source", &config.sft.source),
+    ] {
+        if let Some(source) = source
+            && let Err(error) = source.parse::<Source>()
+        {
+            reader.error_at(key, error.to_string());
         }
-        for text in filter {
-            if let Err(error) = Filter::parse(text) {
-                report_error(&format!("{scope}.filter"), error.to_string());
-            }
+    }
+}
+
+fn check_template(key: &str, template: &str, reader: &mut ConfigReader) {
+    if let Err(message) = PromptTemplate::parse(template) {
+        reader.error_at(key, message);
+    }
+}
+
+fn check_filter(key: &str, conditions: &[String], reader: &mut ConfigReader) {
+    for condition in conditions {
+        if let Err(error) = Filter::parse(condition) {
+            reader.error_at(key, error.to_string());
         }
-    };
-    let templates = [&data.prompt_template, &data.answer_template];
-    texts("data", templates.map(Some), &data.filter);
-    for (at, source) in data.sources.iter().enumerate() {
-        let templates = [&source.prompt_template, &source.answer_template];
-        let filter = source.filter.as_deref().unwrap_or(&[]);
-        texts(
-            &format!("data.sources.{at}"),
-            templates.map(Option::as_ref),
-            filter,
-        );
     }
 }

@@ -10,7 +10,7 @@ use tina_reward::{
     calls::{display_reference, reference_function_names},
 };
 
-use crate::{Dataset, RewardScope};
+use crate::{Dataset, RewardScope, dataset::set::StoredReference};
 
 /// Statistics about the reference answers of a dataset.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -42,16 +42,6 @@ pub struct UnverifiableReference {
     pub help: &'static str,
 }
 
-/// An example's reference answer, as a dataset stores it.
-#[derive(Clone, Copy)]
-pub(crate) struct StoredReference<'a> {
-    pub(crate) example_id: &'a str,
-    pub(crate) text: &'a str,
-    pub(crate) comma: CommaStyle,
-    /// The example's row as JSON, or an empty string if the dataset doesn't keep rows.
-    pub(crate) row: &'a str,
-}
-
 impl ReferenceReport {
     /// Analyzes the reference answers of the training set, and of the held-out set if
     /// `with_held_out` is true.
@@ -65,67 +55,33 @@ impl ReferenceReport {
         config: &RunConfig,
         references: impl Iterator<Item = StoredReference<'a>>,
     ) -> Self {
-        let scope = |reward| RewardScope::new(config, reward);
-        let scopes: Vec<RewardScope> = config.reward.iter().map(scope).collect();
-        let mut numbers: HashMap<(&str, bool, Vec<bool>), usize> = HashMap::new();
-        let mut distinct: Vec<(StoredReference<'_>, usize)> = Vec::new();
-        // Some examples have no reference answer.
-        for one in references.filter(|one| !one.text.is_empty()) {
-            let applying = scopes
-                .iter()
-                .map(|scope| scope.contains(one.example_id, one.row));
-            let key = (
-                one.text,
-                one.comma == CommaStyle::Decimal,
-                applying.collect(),
-            );
-            let number = *numbers.entry(key).or_insert(distinct.len());
-            match distinct.get_mut(number) {
-                Some((_, count)) => *count += 1,
-                None => distinct.push((one, 1)),
-            }
-        }
-        let seen: Vec<_> = distinct
-            .par_iter()
-            .map(|(one, _)| {
-                let reference = ReferenceAnswer::read_with(one.text, one.comma);
-                let kind = match reference_function_names(reference.text()) {
-                    Some(_) => "call".to_owned(),
-                    None => reference.kind().to_string(),
-                };
-                let rewards = config.reward.iter().zip(&scopes);
-                let applying = rewards.filter(|(_, scope)| scope.contains(one.example_id, one.row));
-                (
-                    kind,
-                    unverifiable_by(&reference, applying.map(|(reward, _)| reward)),
-                )
-            })
+        let scopes: Vec<RewardScope> = config
+            .reward
+            .iter()
+            .map(|reward| RewardScope::new(config, reward))
             .collect();
-        let mut references = Self::default();
-        for ((one, count), (kind, unjudged)) in distinct.into_iter().zip(seen) {
-            let (example_id, reference) = (one.example_id, one.text);
-            let kind = references
+        let distinct = distinct_references(references, &scopes);
+        let analyses: Vec<Analysis> = distinct
+            .par_iter()
+            .map(|group| analyze(group.first, &config.reward, &scopes))
+            .collect();
+
+        let mut report = Self::default();
+        for (group, analysis) in distinct.iter().zip(analyses) {
+            let kind = report
                 .kinds
-                .entry(kind)
+                .entry(analysis.kind)
                 .or_insert_with(|| ReferenceKind {
                     count: 0,
-                    example: shortened(&display_reference(reference)),
+                    example: shortened(&display_reference(group.first.text)),
                 });
-            kind.count += count;
-            if let Some((reward, judge, reason)) = unjudged {
-                references.unjudged += count;
-                references
-                    .first_unjudged
-                    .get_or_insert_with(|| UnverifiableReference {
-                        problem: example_id.to_owned(),
-                        reference: shortened(reference),
-                        reward,
-                        reason,
-                        help: help(judge),
-                    });
+            kind.count += group.count;
+            if let Some(unverifiable) = analysis.unverifiable {
+                report.unjudged += group.count;
+                report.first_unjudged.get_or_insert(unverifiable);
             }
         }
-        references
+        report
     }
 
     /// Returns an error message if more than 10% of the reference answers can't be verified,
@@ -143,26 +99,90 @@ impl ReferenceReport {
     }
 }
 
-/// Finds the first reward with non-zero weight whose verifier can't use this reference answer.
-/// Returns the reward's name, its verifier and the reason.
-fn unverifiable_by<'a>(
-    reference: &ReferenceAnswer,
-    rewards: impl Iterator<Item = &'a Reward>,
-) -> Option<(String, Verifier, String)> {
-    let mut counting = rewards.filter(|reward| reward.weight != 0.0);
-    counting.find_map(|reward| {
-        let judge = reward.kind.rule().verifier()?;
-        Some((
-            reward.name.clone(),
-            judge,
-            judge.unscorable_reason(reference)?,
-        ))
-    })
+/// Everything that the analysis of a reference answer depends on.
+#[derive(PartialEq, Eq, Hash)]
+struct ReferenceKey<'a> {
+    text: &'a str,
+    has_decimal_comma: bool,
+    /// For each reward, whether it applies to the example.
+    in_scope: Vec<bool>,
+}
+
+/// The reference answers that have the same [`ReferenceKey`].
+struct ReferenceGroup<'a> {
+    first: StoredReference<'a>,
+    count: usize,
+}
+
+struct Analysis {
+    kind: String,
+    /// This names the first reward with non-zero weight whose verifier can't use the answer.
+    unverifiable: Option<UnverifiableReference>,
+}
+
+/// Groups equal reference answers, in order of first appearance.
+fn distinct_references<'a>(
+    references: impl Iterator<Item = StoredReference<'a>>,
+    scopes: &[RewardScope],
+) -> Vec<ReferenceGroup<'a>> {
+    let mut indices = HashMap::new();
+    let mut groups: Vec<ReferenceGroup<'a>> = Vec::new();
+    for stored in references {
+        // Some examples have no reference answer.
+        if stored.text.is_empty() {
+            continue;
+        }
+
+        let key = ReferenceKey {
+            text: stored.text,
+            has_decimal_comma: stored.comma == CommaStyle::Decimal,
+            in_scope: scopes
+                .iter()
+                .map(|scope| scope.contains(stored.example_id, stored.row))
+                .collect(),
+        };
+        let index = *indices.entry(key).or_insert(groups.len());
+        match groups.get_mut(index) {
+            Some(group) => group.count += 1,
+            None => groups.push(ReferenceGroup {
+                first: stored,
+                count: 1,
+            }),
+        }
+    }
+    groups
+}
+
+fn analyze(stored: StoredReference<'_>, rewards: &[Reward], scopes: &[RewardScope]) -> Analysis {
+    let reference = ReferenceAnswer::read_with(stored.text, stored.comma);
+    let kind = match reference_function_names(reference.text()) {
+        Some(_) => "call".to_owned(),
+        None => reference.kind().to_string(),
+    };
+
+    let mut unverifiable = None;
+    for (reward, scope) in rewards.iter().zip(scopes) {
+        if reward.weight != 0.0
+            && scope.contains(stored.example_id, stored.row)
+            && let Some(verifier) = reward.kind.rule().verifier()
+            && let Some(reason) = verifier.unscorable_reason(&reference)
+        {
+            unverifiable = Some(UnverifiableReference {
+                problem: stored.example_id.to_owned(),
+                reference: shortened(stored.text),
+                reward: reward.name.clone(),
+                reason,
+                help: help(verifier),
+            });
+            break;
+        }
+    }
+    Analysis { kind, unverifiable }
 }
 
 /// Suggests a config change for reference answers that this verifier can't use.
-fn help(judge: Verifier) -> &'static str {
-    match judge {
+fn help(verifier: Verifier) -> &'static str {
+    match verifier {
         Verifier::Numeric => {
             "reward.kind = \"accuracy\" also handles non-numeric answers, or data.answer = \"number\" skips them"
         }

@@ -36,26 +36,20 @@ impl Columns {
         counts.sort_unstable();
         let count = *counts.get(counts.len() / 2)?;
         lines.retain(|cells| cells.len() == count);
-        let share = |at: usize, test: &dyn Fn(&str) -> bool| {
-            let passing = lines.iter().filter(|cells| test(tag_in(cells[at])));
-            passing.count() as f64 / lines.len() as f64
-        };
-        let mut tags: Vec<usize> = (0..count).filter(|at| share(*at, &is_tag) >= 0.5).collect();
-        // CoNLL-2003 also has a column of phrases, and GermEval a sparse one of nested entities.
-        let has_phrases = |at: usize| share(at, &|tag| tag == "B-NP") > 0.0;
-        let outside = |at: usize| share(at, &|tag| tag == "O");
-        tags.sort_by(|a, b| {
-            let by_phrases = has_phrases(*a).cmp(&has_phrases(*b));
-            by_phrases.then(outside(*a).total_cmp(&outside(*b)))
-        });
+
+        let mut tags: Vec<usize> = (0..count)
+            .filter(|column| share(&lines, *column, is_tag) >= 0.5)
+            .collect();
+        tags.sort_by_key(|column| tag_priority(&lines, *column));
         let first = *tags.first()?;
-        let is_token = |at: &usize| {
-            !tags.contains(at) && share(*at, &|cell| cell.parse::<usize>().is_ok()) < 0.9
-        };
+
+        let token = (0..count)
+            .find(|column| !tags.contains(column) && share(&lines, *column, is_integer) < 0.9)?;
+        let has_bare_tags = count_cells(&lines, first, |tag| tag != "O" && is_tag(tag)) == 0;
         Some(Self {
             count,
-            token: (0..count).find(is_token)?,
-            has_bare_tags: share(first, &|tag| tag != "O" && is_tag(tag)) == 0.0,
+            token,
+            has_bare_tags,
             tags,
         })
     }
@@ -72,6 +66,29 @@ impl Columns {
         let is_bare = self.has_bare_tags && !is_comment(line);
         (is_tag(tags[0]) || is_bare).then_some((cells[self.token], tags))
     }
+}
+
+/// Sorts the main column of entity tags first. CoNLL-2003 also has a column of phrases, and GermEval
+/// a sparse one of nested entities.
+fn tag_priority(lines: &[Vec<&str>], column: usize) -> impl Ord + use<> {
+    let has_phrases = count_cells(lines, column, |tag| tag == "B-NP") > 0;
+    let outside = count_cells(lines, column, |tag| tag == "O");
+    (has_phrases, outside)
+}
+
+fn count_cells(lines: &[Vec<&str>], column: usize, test: fn(&str) -> bool) -> usize {
+    lines
+        .iter()
+        .filter(|cells| test(tag_in(cells[column])))
+        .count()
+}
+
+fn share(lines: &[Vec<&str>], column: usize, test: fn(&str) -> bool) -> f64 {
+    count_cells(lines, column, test) as f64 / lines.len() as f64
+}
+
+fn is_integer(cell: &str) -> bool {
+    cell.parse::<usize>().is_ok()
 }
 
 /// Returns the tag among the attributes in CoNLL-U's last column, such as `name=B-PER|SpaceAfter=No`.
@@ -250,7 +267,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{ReaderOptions, SourceFile, sources::source::FileReading};
+    use crate::{ReaderOptions, SourceFile, formats::reading::FileReading};
 
     type Read = Vec<(usize, Result<Value, String>)>;
 

@@ -2,6 +2,7 @@
 //! row.
 
 mod layout;
+mod legacy;
 mod records;
 
 use std::io::BufRead as _;
@@ -11,14 +12,15 @@ use serde_json::Value;
 
 use self::{layout::TableLayout, records::Records};
 use super::{
+    file_names::extension,
     headings,
+    reading::FileReading,
     text::{Text, checked},
     token_rows,
 };
 use crate::{
     DataError,
     rows::{RawRow, Row, Rows},
-    sources::source::{FileReading, extension},
 };
 
 /// Candidate column separators, in order of preference. Excel writes semicolons in locales with a
@@ -36,6 +38,10 @@ const NO_VALUES: [&[u8]; 8] = [
 /// Reads a table row by row and skips empty rows. Rows are numbered from 1 as in a spreadsheet,
 /// including any lines above the header. `name` is used in error messages.
 pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
+    if !how.options.csv_layouts {
+        return legacy::rows(input, name, how);
+    }
+
     let file = name.to_owned();
     let unreadable = move |error| DataError::unreadable(&file, error);
     let start = input.fill_buf().map_err(&unreadable)?;
@@ -145,7 +151,7 @@ mod tests {
     fn read_as(text: &str, options: &'static ReaderOptions) -> Read {
         let input = utf8(std::io::Cursor::new(text.to_owned().into_bytes())).unwrap();
         let how = FileReading::new(options);
-        let rows = (options.read_table)(input, "p.csv", &how).unwrap();
+        let rows = rows(input, "p.csv", &how).unwrap();
         rows.map(|row| {
             let (line, row) = row.unwrap().parse();
             (line, row.map(|row| Value::Object(row).to_string()))

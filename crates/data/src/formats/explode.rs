@@ -5,10 +5,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::{
-    rows::{RawRow, Row, Rows},
-    sources::source::extension,
-};
+use super::{field_names::IDS, file_names::extension};
+use crate::rows::{RawRow, Row, Rows};
 
 /// Extensions of the files whose rows can hold lists.
 const EXTENSIONS: [&str; 4] = ["json", "jsonl", "ndjson", "xml"];
@@ -60,7 +58,7 @@ fn explode(mut row: Row, name: &str) -> Result<Vec<Row>, String> {
         }
     };
     // The items would otherwise all have the id of their parent.
-    for id in crate::conversion::format::IDS {
+    for id in IDS {
         row.shift_remove(id);
     }
     let with_item = |item: Value| {

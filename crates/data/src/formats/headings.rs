@@ -1,6 +1,6 @@
 //! Finds the column names of a table whose first row has headings for groups of columns.
 
-use crate::conversion::fields::is_known;
+use super::field_names::is_known;
 
 /// Returns the names in the second row, if the first is a title in several cells or has headings of
 /// column groups. Such a row has gaps, and the row below it has more of the usual column names.

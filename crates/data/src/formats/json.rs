@@ -10,15 +10,16 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{
-    nested, tables,
+    conversation::is_turn,
+    field_names::is_question,
+    object::{exact, object_of_line},
+    reading::FileReading,
+    tables,
     text::{Text, checked, is_blank},
 };
 use crate::{
     DataError, ReaderOptions,
-    conversion::{conversation::is_turn, fields::is_question},
-    formats::object::{exact, object_of_line},
     rows::{RawRow, Rows, are_cells, from_lines},
-    sources::source::FileReading,
 };
 
 /// Keys that identify the list of rows in a document with several lists.
@@ -36,33 +37,9 @@ const WRAPPERS: [&str; 7] = [
 /// `WRAPPERS`.
 const TRAIN: &str = "train";
 
-/// Reads a file row by row. Rows are numbered by line in JSON Lines, and sequentially in a document
-/// or if a row contains several questions. `name` is used in error messages.
-pub(crate) fn rows(input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
-    let mut rows = whole_rows(input, name, how)?.peekable();
-    let is_nested = |row: &RawRow| {
-        let row = row.clone().parse().1;
-        row.is_ok_and(|row| nested::rows(&row).is_some())
-    };
-    let first = rows.peek().and_then(|first| first.as_ref().ok());
-    if !how.options.lenient_json || !first.is_some_and(is_nested) {
-        return Ok(Box::new(rows));
-    }
-    let rows = rows.flat_map(|row| match row.map(|row| row.parse().1) {
-        Ok(Ok(row)) => nested::rows(&row)
-            .unwrap_or_else(|| vec![row])
-            .into_iter()
-            .map(|row| Ok(Ok(row)))
-            .collect(),
-        other => vec![other],
-    });
-    Ok(Box::new(
-        rows.enumerate()
-            .map(|(index, row)| Ok(RawRow::ready(index + 1, row?))),
-    ))
-}
-
-fn whole_rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
+/// Reads a file row by row. Rows are numbered by line in JSON Lines, and sequentially in a document.
+/// `name` is used in error messages.
+pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     let unreadable = |error| DataError::unreadable(name, error);
     // Read up to the second non-empty line, which is enough to tell JSON Lines from a document.
     let (mut start, mut filled) = (Vec::new(), Vec::new());
@@ -107,43 +84,45 @@ fn is_whole(text: &[u8]) -> bool {
 /// Reads the rows of a JSON document.
 fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Result<Rows, DataError> {
     let outer = values(&text, 0..text.len());
-    let is_list = |value: &Range<usize>| text[value.start] == b'[';
-    let rows: Vec<Range<usize>> = match &outer[..] {
-        [one] if !is_list(one) => match wrapped(&text, child_ranges(&text, one), name, options)? {
-            Some(list) => {
-                let rows = child_ranges(&text, &list).into_iter();
-                rows.map(|row| unwrap_viewer_row(&text, &row).unwrap_or(row))
-                    .collect()
+    let mut rows = Vec::new();
+    if let [root] = &outer[..] {
+        let children = child_ranges(&text, root);
+        if text[root.start] == b'[' {
+            rows = children;
+        } else if let Some(list) = wrapped(&text, children, name, options)? {
+            for row in child_ranges(&text, &list) {
+                rows.push(unwrap_viewer_row(&text, &row).unwrap_or(row));
             }
-            None => {
-                let whole = object_of_line(&text[one.clone()]).ok();
-                if let Some(rows) = whole.and_then(|whole| tables::rows(&whole, options)) {
-                    return Ok(rows);
-                }
-                outer
-            }
-        },
-        _ => {
-            let first = |value: &Range<usize>| child_ranges(&text, value).into_iter().next();
-            // If there are several top-level lists, each list may itself be a row.
-            let holds_rows = |value: &Range<usize>| {
-                outer.len() == 1
-                    || first(value).is_none_or(|first| b"[{".contains(&text[first.start]))
-            };
-            let rows = |value| {
-                if is_list(value) && holds_rows(value) {
-                    child_ranges(&text, value)
-                } else {
-                    vec![value.clone()]
-                }
-            };
-            outer.iter().flat_map(rows).collect()
+        } else if let Ok(object) = object_of_line(&text[root.clone()])
+            && let Some(table) = tables::rows(&object, options)
+        {
+            return Ok(table);
+        } else {
+            rows.push(root.clone());
         }
-    };
+    } else {
+        for value in outer {
+            rows.extend(rows_in_value(&text, value));
+        }
+    }
+
     let rows = rows.into_iter().enumerate();
     Ok(Box::new(rows.map(move |(index, row)| {
         Ok(RawRow::json(index + 1, text[row].to_vec(), options))
     })))
+}
+
+/// Returns the rows in one of several top-level values. A list of scalars is itself a row.
+fn rows_in_value(text: &[u8], value: Range<usize>) -> Vec<Range<usize>> {
+    if text[value.start] != b'[' {
+        return vec![value];
+    }
+
+    let items = child_ranges(text, &value);
+    let are_rows = items
+        .first()
+        .is_none_or(|first| b"[{".contains(&text[first.start]));
+    if are_rows { items } else { vec![value] }
 }
 
 /// Returns the ranges of a list's items or of an object's keys and values. The closing bracket may

@@ -1,7 +1,7 @@
 //! Reads a folder that has one subfolder of text files for each class label, such as IMDb's or 20
 //! Newsgroups'.
 //!
-//! Each text is a [`SourceFile`] of its own. The prompt cache therefore hashes every name and every
+//! Each text is a [`LabelledFile`] of its own. The prompt cache therefore hashes every name and every
 //! text, and an error names the file that caused it.
 
 use std::{
@@ -11,12 +11,14 @@ use std::{
     sync::atomic::Ordering,
 };
 
-use super::text::{checked, utf8_noting};
+use super::{
+    file_names::{extension, is_rows, is_test, is_training, name},
+    reading::FileReading,
+    text::{checked, utf8_noting},
+};
 use crate::{
-    DataError, SourceFile,
-    folder::{is_rows, is_test, is_training, name},
+    DataError,
     rows::{RawRow, Row, Rows},
-    sources::source::{FileReading, extension},
 };
 
 /// Files and folders that operating systems add, and that are as irrelevant as hidden files.
@@ -33,7 +35,7 @@ pub struct LabelledFile {
 
 /// Lists the texts in the subfolders of `root`. Labels take turns, so that the first rows show all
 /// of them. The list is empty if the folder doesn't have this layout.
-pub(crate) fn files(root: &Path) -> Result<Vec<SourceFile>, String> {
+pub(crate) fn files(root: &Path) -> Result<Vec<LabelledFile>, String> {
     let (folders, mut skipped): (Vec<PathBuf>, Vec<PathBuf>) =
         entries(root)?.into_iter().partition(|path| path.is_dir());
     skipped.retain(|path| !is_documentation(path));
@@ -60,11 +62,11 @@ pub(crate) fn files(root: &Path) -> Result<Vec<SourceFile>, String> {
     for index in 0..longest.unwrap_or(0) {
         for (label, texts) in &labels {
             if let Some(path) = texts.get(index) {
-                files.push(SourceFile::Labelled(LabelledFile {
+                files.push(LabelledFile {
                     path: path.clone(),
                     label: label.clone(),
                     warning: warning.take(),
-                }));
+                });
             }
         }
     }
@@ -178,6 +180,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::SourceFile;
     use crate::{first_rows, folder};
 
     fn write(names: &[&str]) -> TempDir {

@@ -4,26 +4,32 @@
 //!   JSON), `separated` (`a ||| b`) and `labelled_lines` (fastText) each read one format.
 //! - `label_folders` reads a folder of texts per label, `parallel` joins line-aligned files, and
 //!   `paired` the files of one example.
-//! - `nested` and `explode` make several rows of one, and `token_rows` one row of a sentence's tokens.
+//! - `explode` makes several rows of one, and `token_rows` one row of a sentence's tokens.
+//! - `conversation` and `reasoning` parse the formats of chat messages in a field.
+//! - `field_names` and `file_names` know the usual names, and `reading` collects a reader's warnings.
 //! - `headings` skips group headings, and [`looks`] recognizes dates, addresses and labels.
 //! - `text` decodes text, `line_limit` refuses endless lines, and `object` and `backslashes` parse
 //!   JSON leniently.
 
 pub(crate) mod backslashes;
 pub(crate) mod conll;
+pub(crate) mod conversation;
 pub(crate) mod csv;
 pub(crate) mod explode;
+pub(crate) mod field_names;
+pub(crate) mod file_names;
 pub(crate) mod headings;
 pub(crate) mod json;
 pub(crate) mod label_folders;
 pub(crate) mod labelled_lines;
 pub(crate) mod line_limit;
 pub mod looks;
-pub(crate) mod nested;
 pub(crate) mod object;
 pub(crate) mod paired;
 pub(crate) mod parallel;
 pub(crate) mod parquet;
+pub(crate) mod reading;
+pub(crate) mod reasoning;
 pub mod rows;
 pub(crate) mod separated;
 pub(crate) mod tables;

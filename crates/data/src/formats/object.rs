@@ -2,11 +2,13 @@
 
 use std::borrow::Cow;
 
-use serde_json::{Number, Value};
+use serde_json::{Map, Number, Value};
 use tina_reply::literal;
 
 use super::text::checked;
-use crate::rows::Row;
+
+/// One row of a file.
+pub type Row = Map<String, Value>;
 
 /// Parses a JSON object. Python's `NaN` and `Infinity` become null. Numbers that wouldn't
 /// round-trip through a float (2^100, `1.50`) become strings.
@@ -75,6 +77,16 @@ fn inexact_number_replacement(word: &str) -> Option<String> {
         Err(_) => word.parse::<f64>().is_ok_and(f64::is_infinite) && !word.contains("inf"),
     };
     changed.then(|| format!("\"{word}\""))
+}
+
+/// Converts a scalar value to text. Returns `None` for null, lists and objects.
+pub fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(number) => Some(number.to_string()),
+        Value::Bool(value) => Some(value.to_string()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -8,12 +8,14 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::label_folders::{entries, read_text};
+use super::{
+    file_names::{extension, is_test, is_training, name},
+    label_folders::{entries, read_text},
+    reading::FileReading,
+};
 use crate::{
-    DataError, SourceFile,
-    folder::{is_test, is_training, name},
+    DataError,
     rows::{RawRow, Row, Rows},
-    sources::source::{FileReading, extension},
 };
 
 /// Words in the name of a folder that say what its files are for, instead of naming their class.
@@ -40,11 +42,15 @@ pub struct PairedFiles {
 
 /// Lists the examples of a folder. The list is empty if the folder doesn't have this layout. An
 /// example may lack some of its files, which makes it a bad row if they are needed.
-pub(crate) fn files(root: &Path) -> Result<Vec<SourceFile>, String> {
+pub(crate) fn files(root: &Path) -> Result<Vec<PairedFiles>, String> {
     let (folders, files): (Vec<PathBuf>, Vec<PathBuf>) =
         entries(root)?.into_iter().partition(|path| path.is_dir());
     let mut columns = sharing_names(by_extension(files));
-    if columns.is_empty() && !folders.iter().any(|one| is_training(one) || is_test(one)) {
+    if columns.is_empty()
+        && !folders
+            .iter()
+            .any(|folder| is_training(folder) || is_test(folder))
+    {
         columns = sharing_names(by_folder(&folders)?);
         // Classes may number their files alike, so equal names alone don't tell.
         if !columns.keys().any(|folder| is_column(folder)) {
@@ -57,7 +63,7 @@ pub(crate) fn files(root: &Path) -> Result<Vec<SourceFile>, String> {
             examples.entry(id).or_default().push((column.clone(), path));
         }
     }
-    let example = |(id, files)| SourceFile::Paired(PairedFiles { id, files });
+    let example = |(id, files)| PairedFiles { id, files };
     Ok(examples.into_iter().map(example).collect())
 }
 

@@ -12,12 +12,15 @@ use std::{
 
 use serde_json::Value;
 
-use super::{label_folders::is_documentation, text::utf8_noting};
+use super::{
+    file_names::{extension, is_test, is_training, name},
+    label_folders::is_documentation,
+    reading::FileReading,
+    text::utf8_noting,
+};
 use crate::{
-    DataError, SourceFile,
-    folder::{is_test, is_training, name},
+    DataError,
     rows::{Row, Rows, numbered},
-    sources::source::{FileReading, extension},
 };
 
 /// Extensions of the input side. Among languages, English is taken to be the input.
@@ -79,7 +82,7 @@ fn stem(path: &Path) -> Option<PathBuf> {
 }
 
 /// Groups the files that differ only in their extension. The list is empty if there are none.
-pub(crate) fn files(paths: &[PathBuf]) -> Result<Vec<SourceFile>, String> {
+pub(crate) fn files(paths: &[PathBuf]) -> Result<Vec<Vec<PathBuf>>, String> {
     let mut groups = BTreeMap::<PathBuf, Vec<PathBuf>>::new();
     for path in paths {
         if let Some(stem) = stem(path) {
@@ -114,7 +117,7 @@ pub(crate) fn files(paths: &[PathBuf]) -> Result<Vec<SourceFile>, String> {
     }
     let ordered = groups.into_values().map(|mut files| {
         files.sort_by_key(|path| (!INPUTS.contains(&&*side(path)), side(path)));
-        SourceFile::Parallel(files)
+        files
     });
     Ok(ordered.collect())
 }
@@ -138,7 +141,7 @@ fn differing_words(paths: &[PathBuf]) -> Option<Vec<String>> {
 }
 
 /// Groups all data files, if their names differ in one word and they have equally many lines.
-fn differing_in_a_word(paths: &[PathBuf]) -> Option<SourceFile> {
+fn differing_in_a_word(paths: &[PathBuf]) -> Option<Vec<PathBuf>> {
     let is_data =
         |path: &&PathBuf| path.is_file() && !is_documentation(path) && !name(path).starts_with('.');
     let mut files: Vec<PathBuf> = paths.iter().filter(is_data).cloned().collect();
@@ -161,7 +164,7 @@ fn differing_in_a_word(paths: &[PathBuf]) -> Option<SourceFile> {
     };
     let lines = count(&files[0]).filter(|lines| *lines > 1)?;
     let are_aligned = files[1..].iter().all(|path| count(path) == Some(lines));
-    are_aligned.then_some(SourceFile::Parallel(files))
+    are_aligned.then_some(files)
 }
 
 /// Returns the name of each file's column.

@@ -16,11 +16,10 @@ use parquet::{
 };
 use serde_json::{Number, Value};
 
+use super::{field_names::IDS, reading::FileReading};
 use crate::{
     DataError, ReaderOptions,
-    conversion::format::IDS,
     rows::{RawRow, Row, Rows},
-    sources::source::FileReading,
 };
 
 /// Reads the columns in `wanted`, or all columns if it is empty. Rows are numbered from 1. `name`

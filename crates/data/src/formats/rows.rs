@@ -3,20 +3,17 @@
 use std::{borrow::Cow, io::BufRead as _};
 
 use serde::Deserialize as _;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::{
     backslashes::escape_backslashes,
+    conversation::last_answer,
+    object::{cell, exact, object_of_line},
     text::{Text, checked, is_blank},
 };
-use crate::{
-    DataError, ReaderOptions,
-    conversion::conversation::last_answer,
-    formats::object::{cell, exact, object_of_line},
-};
+use crate::{DataError, ReaderOptions};
 
-/// One row of a file.
-pub type Row = Map<String, Value>;
+pub use super::object::{Row, text};
 
 /// An iterator over the rows of a file. Callers stop at the first error.
 pub type Rows = Box<dyn Iterator<Item = Result<RawRow, DataError>>>;
@@ -162,16 +159,6 @@ fn walk<'a>(value: &'a Value, steps: &[&str]) -> Option<Cow<'a, Value>> {
     }
 }
 
-/// Converts a scalar value to text. Returns `None` for null, lists and objects.
-pub fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        Value::Bool(value) => Some(value.to_string()),
-        _ => None,
-    }
-}
-
 /// Converts a value to question text. This is like [`text`], but also joins the items of a list.
 pub fn question(value: &Value) -> Option<String> {
     let text = match value {
@@ -206,7 +193,7 @@ pub(crate) fn answers_as(value: &Value, options: &ReaderOptions) -> Option<Vec<S
         (None, Value::Object(labels)) if options.structured_answers => labelled(labels)?,
         (None, value) => vec![text(value)?],
     };
-    let is_filled = |one: &String| !one.trim().is_empty();
+    let is_filled = |answer: &String| !answer.trim().is_empty();
     let filled: Vec<String> = all.into_iter().filter(is_filled).collect();
     (!filled.is_empty()).then_some(filled)
 }

@@ -3,9 +3,9 @@
 
 use serde_json::Value;
 
+use super::{conversation::is_turn, field_names::is_question};
 use crate::{
     ReaderOptions,
-    conversion::{conversation::is_turn, fields::is_question},
     rows::{Row, Rows, numbered},
 };
 
@@ -32,29 +32,39 @@ fn split(object: &Row) -> Option<Vec<Row>> {
 
 /// Reads columns that are lists, or objects keyed by row number.
 fn columns(object: &Row, options: &ReaderOptions) -> Option<Vec<Row>> {
-    let column = |value: &Value| match value {
-        Value::Array(items) => {
-            let first = items.first()?.as_object();
-            let is_conversation = first.is_some_and(|first| is_turn(first, options));
-            (!is_conversation).then(|| items.clone())
+    let mut columns = Vec::new();
+    for value in object.values() {
+        columns.push(column_cells(value, options)?);
+    }
+    let count = columns.first()?.len();
+    if columns.iter().any(|cells| cells.len() != count) {
+        return None;
+    }
+
+    let mut rows = vec![Row::new(); count];
+    for (name, cells) in object.keys().zip(columns) {
+        for (row, cell) in rows.iter_mut().zip(cells) {
+            row.insert(name.clone(), cell);
         }
-        Value::Object(items) => {
-            let are_numbers = items.keys().all(|key| key.parse::<usize>().is_ok());
-            are_numbers.then(|| items.values().cloned().collect())
+    }
+    Some(rows)
+}
+
+fn column_cells(value: &Value, options: &ReaderOptions) -> Option<Vec<Value>> {
+    match value {
+        Value::Array(items) => {
+            if let Value::Object(first) = items.first()?
+                && is_turn(first, options)
+            {
+                return None;
+            }
+            Some(items.clone())
+        }
+        Value::Object(items) if items.keys().all(|key| key.parse::<usize>().is_ok()) => {
+            Some(items.values().cloned().collect())
         }
         _ => None,
-    };
-    let named = |(name, value)| Some((name, column(value)?));
-    let columns: Vec<(&String, Vec<Value>)> = object.iter().map(named).collect::<Option<_>>()?;
-    let count = columns.first()?.1.len();
-    let row = |at: usize| {
-        let values = columns.iter();
-        values
-            .map(|(name, column)| Some(((*name).clone(), column.get(at)?.clone())))
-            .collect()
-    };
-    let are_alike = columns.iter().all(|(_, column)| column.len() == count);
-    are_alike.then(|| (0..count).map(row).collect())?
+    }
 }
 
 /// Reads an object that maps names to rows. Each name becomes the row's default id.

@@ -1,10 +1,9 @@
 //! Joins the rows of a table that has one token in each row, with its tag and the number of its
 //! sentence. Each sentence becomes a row like those of a CoNLL file.
 
-use super::conll::is_tag;
+use super::{conll::is_tag, field_names::normalize_name};
 use crate::{
     DataError,
-    conversion::fields::normalize_name,
     looks::mostly,
     rows::{RawRow, Row, Rows, text},
 };
@@ -27,39 +26,46 @@ fn cell(row: &Row, name: &str) -> String {
 impl Layout {
     fn detect(rows: &[Row]) -> Option<Self> {
         let first = rows.first()?;
-        let cells =
-            |name: &str| -> Vec<String> { rows.iter().map(|row| cell(row, name)).collect() };
-        let has_tags = |name: &&String| {
-            let cells = cells(name);
-            cells.iter().all(|tag| tag.is_empty() || is_tag(tag))
-                && cells.iter().any(|tag| tag == "O")
-                && cells.iter().any(|tag| tag.len() > 2)
-        };
-        let has_tokens = |name: &&String| {
-            TOKEN_NAMES.contains(&&*normalize_name(name))
-                && mostly(&cells(name), |token| !token.contains(' '))
-        };
-        let has_sentences = |name: &&String| {
-            let mut runs = cells(name);
-            runs.retain(|cell| !cell.is_empty());
-            runs.dedup();
-            runs.len() > 1 && 2 * runs.len() <= rows.len()
-        };
-        let tag = first.keys().rfind(has_tags)?;
-        let token = first.keys().find(has_tokens)?;
-        let is_named = |name: &&String| {
-            let name = normalize_name(name);
-            name.contains("sent") || name.ends_with("id")
-        };
-        let numbers = first.keys().filter(is_named).filter(has_sentences);
+        let tag = first.keys().rfind(|name| has_tags(rows, name))?;
+        let token = first.keys().find(|name| has_tokens(rows, name))?;
+
         // The column of sentences has priority over one of documents.
-        let sentence = numbers.min_by_key(|name| !normalize_name(name).contains("sent"))?;
+        let ids = first.keys().filter(|name| has_sentence_ids(rows, name));
+        let sentence = ids.min_by_key(|name| !normalize_name(name).contains("sent"))?;
         Some(Self {
             sentence: sentence.clone(),
             token: token.clone(),
             tag: tag.clone(),
         })
     }
+}
+
+fn cells(rows: &[Row], name: &str) -> Vec<String> {
+    rows.iter().map(|row| cell(row, name)).collect()
+}
+
+fn has_tags(rows: &[Row], name: &str) -> bool {
+    let tags = cells(rows, name);
+    tags.iter().all(|tag| tag.is_empty() || is_tag(tag))
+        && tags.iter().any(|tag| tag == "O")
+        && tags.iter().any(|tag| tag.len() > 2)
+}
+
+fn has_tokens(rows: &[Row], name: &str) -> bool {
+    TOKEN_NAMES.contains(&&*normalize_name(name))
+        && mostly(&cells(rows, name), |token| !token.contains(' '))
+}
+
+fn has_sentence_ids(rows: &[Row], name: &str) -> bool {
+    let normalized = normalize_name(name);
+    if !normalized.contains("sent") && !normalized.ends_with("id") {
+        return false;
+    }
+
+    let mut runs = cells(rows, name);
+    runs.retain(|cell| !cell.is_empty());
+    runs.dedup();
+    runs.len() > 1 && 2 * runs.len() <= rows.len()
 }
 
 /// Joins the rows of each sentence if the table has this layout, and else returns them unchanged.

@@ -18,13 +18,14 @@ use calamine::{
 use serde_json::Value;
 
 use self::{header::Header, sheet::Sheet};
+use super::{
+    file_names::{WORKBOOK_EXTENSIONS, extension},
+    reading::FileReading,
+};
 use crate::{
     DataError,
     rows::{RawRow, Rows},
-    sources::source::{FileReading, extension},
 };
-
-pub(crate) const EXTENSIONS: [&str; 4] = ["xlsx", "xlsm", "xls", "ods"];
 
 /// Markers of missing values, which the CSV reader also reads as null.
 const NO_VALUES: [&str; 8] = [
@@ -36,7 +37,8 @@ type Workbook = Sheets<Cursor<Vec<u8>>>;
 /// Splits `book.xlsx#Sheet name` into the file and the sheet. Returns `None` for any other name,
 /// and for an existing file that has such a name.
 pub(crate) fn split_sheet(name: &str) -> Option<(&str, &str)> {
-    let is_workbook = |file: &str| EXTENSIONS.contains(&extension(Path::new(file)).as_str());
+    let is_workbook =
+        |file: &str| WORKBOOK_EXTENSIONS.contains(&extension(Path::new(file)).as_str());
     let mut marks = name.match_indices('#');
     let (at, _) = marks.find(|(at, _)| is_workbook(&name[..*at]))?;
     if Path::new(name).exists() {
@@ -138,7 +140,7 @@ fn worksheets(workbook: &Workbook) -> Vec<String> {
 /// Returns the names of the visible sheets of a local workbook. The list is empty if `source` is
 /// anything else, or already selects a sheet.
 pub fn visible_sheets(source: &str) -> Vec<String> {
-    if !EXTENSIONS.contains(&extension(Path::new(source)).as_str()) {
+    if !WORKBOOK_EXTENSIONS.contains(&extension(Path::new(source)).as_str()) {
         return Vec::new();
     }
     let read = || open(fs::read(source).ok()?, source).ok();

@@ -13,11 +13,10 @@ use roxmltree::{Document, Node, ParsingOptions};
 use serde_json::{Value, json};
 
 use self::tags::{depth, with_line_breaks};
-use super::text::Text;
+use super::{reading::FileReading, text::Text};
 use crate::{
     DataError,
     rows::{RawRow, Row, Rows},
-    sources::source::FileReading,
 };
 
 /// The deepest nesting of elements. Parsing and conversion recurse, so it has to be bounded.
@@ -65,7 +64,7 @@ fn parse(text: &str) -> Result<Vec<Row>, String> {
     let elements = row_elements(document.root_element());
     let mut rows: Vec<Row> = elements
         .into_iter()
-        .map(|one| fields(one, &lists))
+        .map(|element| fields(element, &lists))
         .collect();
     fill_absent_lists(&mut rows);
     Ok(rows)
@@ -138,7 +137,8 @@ fn has_inline_markup(node: Node<'_, '_>) -> bool {
 
 fn entity(node: Node<'_, '_>) -> Value {
     let mut attributes = node.attributes();
-    let kind = attributes.find(|one| TYPE_ATTRIBUTES.contains(&&*one.name().to_lowercase()));
+    let kind =
+        attributes.find(|attribute| TYPE_ATTRIBUTES.contains(&&*attribute.name().to_lowercase()));
     json!({"text": whole_text(node), "type": kind.map_or(name(node), |kind| kind.value())})
 }
 
@@ -147,7 +147,7 @@ fn entity(node: Node<'_, '_>) -> Value {
 fn fields(node: Node<'_, '_>, lists: &Lists<'_>) -> Row {
     let attributes = node.attributes();
     let mut row: Row = attributes
-        .map(|one| (one.name().to_owned(), one.value().into()))
+        .map(|attribute| (attribute.name().to_owned(), attribute.value().into()))
         .collect();
     if has_inline_markup(node) {
         row.insert("text".to_owned(), whole_text(node).into());

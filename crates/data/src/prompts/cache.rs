@@ -15,7 +15,7 @@ use tina_base::{
 };
 use tina_config::RunConfig;
 
-use super::prompt_filter::PreparedPrompts;
+use super::prepared::PreparedPrompts;
 use crate::{DataError, PromptRenderer, sources::spec::Sources};
 
 /// The cache format version, which is part of the cache key. Bump it when the conversion from rows

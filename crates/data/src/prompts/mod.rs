@@ -2,12 +2,16 @@
 //!
 //! - `render` applies the chat template and tokenizes, and `prompt_frame` undoes that.
 //!   `question_template` applies a run's prompt template at inference time.
-//! - `prompt_filter` deduplicates prompts and filters them by length.
+//! - `prompt_filter` deduplicates prompts and filters them by length, which gives the `prepared`
+//!   prompts. `near_duplicates` finds variants of held-out examples.
 //! - `packed` stores them compactly, `cache` keeps them on disk between commands, and
 //!   `stored_prompts` in a run's journal.
 
 pub(crate) mod cache;
+pub(crate) mod near_duplicates;
 pub(crate) mod packed;
+pub(crate) mod prepared;
+pub(crate) mod prompt;
 pub(crate) mod prompt_filter;
 pub(crate) mod prompt_frame;
 pub(crate) mod question_template;

@@ -8,16 +8,18 @@ use std::{
 };
 
 use rayon::prelude::*;
-use serde::{Deserialize, Serialize};
 use tina_config::{BadRows, RunConfig};
 use tina_reply::ThinkBlock;
 use tina_reward::task::TaskName;
 
-use super::{cache, packed::PackedPrompts};
+use super::{
+    cache, near_duplicates,
+    packed::PackedPrompts,
+    prepared::{PreparedPrompts, PromptIndex, SourcePrompts},
+    prompt::extract_marked_thought,
+};
 use crate::{
     DataError, Example, ProgressCallback, Prompt, PromptRenderer, ReadProgress, SourceReport,
-    conversion::traces::extract_marked_thought,
-    dataset::near_duplicates,
     sources::{
         spec::{SourceSpec, Sources},
         stream::stream_examples,
@@ -30,28 +32,6 @@ const MAX_REPORTED: usize = 5;
 /// The minimum number of prompts for a tokenized dataset to be cached. Smaller datasets load
 /// quickly anyway.
 const MIN_CACHED_PROMPTS: usize = 50_000;
-
-/// The tokenized prompts and the report of each source.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PreparedPrompts {
-    pub(crate) packed: PackedPrompts,
-    pub(crate) index: PromptIndex,
-}
-
-/// What the split needs to know about the prompts. Runs store it as JSON with these field names.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PromptIndex {
-    /// The sources to train on.
-    pub(crate) sources: Vec<SourcePrompts>,
-    /// The separate held-out source, if there is one.
-    pub(crate) held_out: Option<SourcePrompts>,
-    /// The separate source of the SFT steps, if there is one.
-    pub(crate) sft: Option<SourcePrompts>,
-    /// The token length of every prompt that was rendered from the training sources.
-    pub(crate) lengths: Vec<u32>,
-    /// For each prompt, the hash that it shares with its near-duplicates.
-    pub(crate) near_keys: Vec<u64>,
-}
 
 impl PreparedPrompts {
     /// Loads all sources, or reuses the cached prompts of an earlier command with the same files,
@@ -134,13 +114,6 @@ struct PromptFilter<'a, 'm> {
     lengths: Vec<u32>,
     packed: PackedPrompts,
     near_keys: Vec<u64>,
-}
-
-/// The indices of a source's usable prompts, and its report.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct SourcePrompts {
-    pub(crate) prompts: Vec<u32>,
-    pub(crate) report: SourceReport,
 }
 
 impl<'a, 'm> PromptFilter<'a, 'm> {

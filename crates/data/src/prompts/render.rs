@@ -16,7 +16,7 @@ use tina_chat::{
 use tina_config::RunConfig;
 use tina_grammar::Grammar;
 use tina_model_files::{ChatMessage, ChatRole, ChatTemplate, ModelError, TextModel, WordEncoder};
-use tina_reply::{ReasoningMode, ReplyStart};
+use tina_reply::{ReasoningMode, ReplyStart, ThinkTags};
 use tina_reward::task::TaskName;
 
 use crate::{
@@ -25,7 +25,6 @@ use crate::{
         tools::{ToolChat, ToolList},
         traces::{EarlierReply, Traces, reasoning_of},
     },
-    dataset::sft::block_layout::own_tags,
     utf8,
 };
 
@@ -261,7 +260,7 @@ impl<'a> PromptRenderer<'a> {
                 .each()
                 .iter()
                 .skip(1)
-                .map(|one| one.text().into()),
+                .map(|answer| answer.text().into()),
         );
         if self.all_turns {
             targets.extend(example.earlier_whole_replies());
@@ -349,7 +348,7 @@ impl ExampleChat<'_> {
 
         // A greeting before the user's first message has no prompt to respond to.
         let messages = history.iter().enumerate();
-        for (at, message) in messages.skip_while(|(_, one)| one.role != ChatRole::User) {
+        for (at, message) in messages.skip_while(|(_, message)| message.role != ChatRole::User) {
             if message.role == ChatRole::Assistant {
                 replies.push(EarlierReply {
                     prompt: self.render(history[..at].to_vec())?,
@@ -396,4 +395,13 @@ fn render_chat(
     let system = turns.remove(0);
     turns[0].content = Some(format!("{}\n\n{}", system.text(), turns[0].text()));
     render(&turns)
+}
+
+/// Returns the think tags of a model's chat template or vocabulary.
+pub(crate) fn own_tags(model: &TextModel) -> Option<ThinkTags> {
+    let in_template = model
+        .chat
+        .as_ref()
+        .and_then(|chat| ThinkTags::from_template(chat.text()));
+    in_template.or_else(|| tina_grammar::think_tokens(&model.tokenizer))
 }

@@ -73,5 +73,8 @@ pub fn prompts_to_json(prompts: &[Arc<Prompt>]) -> serde_json::Result<String> {
 
 pub fn prompts_from_json(json: &str) -> serde_json::Result<Vec<Arc<Prompt>>> {
     let stored: Vec<StoredPrompt> = serde_json::from_str(json)?;
-    Ok(stored.into_iter().map(|one| Arc::new(one.into())).collect())
+    Ok(stored
+        .into_iter()
+        .map(|prompt| Arc::new(prompt.into()))
+        .collect())
 }

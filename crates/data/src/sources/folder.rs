@@ -3,18 +3,15 @@
 
 use std::path::{Path, PathBuf};
 
-use super::source::{EXTENSIONS, extension};
 use crate::{
     SourceFile,
-    formats::{conll, label_folders, paired, parallel, workbook},
+    formats::{
+        file_names::{FORMAT_GROUPS, extension, is_test},
+        label_folders, paired, parallel,
+    },
 };
 
-/// Words in a file name that indicate a test or validation split.
-const TESTS: [&str; 6] = ["test", "tests", "validation", "valid", "val", "dev"];
-
-/// Extensions of dataset files, in groups. Only the first group that a folder has is read, because a
-/// workbook or a CoNLL file next to other dataset files is usually their original.
-const FORMAT_GROUPS: [&[&str]; 3] = [&EXTENSIONS, &conll::EXTENSIONS, &workbook::EXTENSIONS];
+pub use crate::formats::file_names::{is_rows, name};
 
 /// Returns the files that a path refers to, sorted by name. A path that is neither a directory nor
 /// a pattern is returned unchanged, even if it doesn't exist.
@@ -45,16 +42,16 @@ pub fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
     if files.is_empty() {
         let aligned = parallel::files(&all)?;
         if !aligned.is_empty() {
-            return Ok(aligned);
+            return Ok(aligned.into_iter().map(SourceFile::Parallel).collect());
         }
         if path.is_dir() {
             let examples = paired::files(path)?;
             if !examples.is_empty() {
-                return Ok(examples);
+                return Ok(examples.into_iter().map(SourceFile::Paired).collect());
             }
             let texts = label_folders::files(path)?;
             if !texts.is_empty() {
-                return Ok(texts);
+                return Ok(texts.into_iter().map(SourceFile::Labelled).collect());
             }
         }
         let known = FORMAT_GROUPS.concat().join(", .");
@@ -94,43 +91,6 @@ fn dataset_files(paths: &[PathBuf]) -> Vec<PathBuf> {
         }
     }
     Vec::new()
-}
-
-pub fn name(path: &Path) -> String {
-    path.file_name()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .into_owned()
-}
-
-/// Returns whether the file has a dataset extension and is neither hidden nor Hugging Face
-/// metadata.
-pub fn is_rows(path: &Path) -> bool {
-    let extension = extension(path);
-    // Excel keeps a lock file named `~$book.xlsx` next to an open workbook.
-    let is_lock =
-        name(path).starts_with("~$") && workbook::EXTENSIONS.contains(&extension.as_str());
-    FORMAT_GROUPS
-        .iter()
-        .any(|group| group.contains(&extension.as_str()))
-        && !is_lock
-        && !name(path).starts_with(['.', '_'])
-        && !name(path).starts_with("dataset_info")
-        && path.is_file()
-}
-
-pub(crate) fn is_test(path: &Path) -> bool {
-    has_word(path, &TESTS)
-}
-
-pub(crate) fn is_training(path: &Path) -> bool {
-    has_word(path, &["train", "training"])
-}
-
-fn has_word(path: &Path, words: &[&str]) -> bool {
-    let name = name(path).to_lowercase();
-    name.split(|c: char| !c.is_alphabetic())
-        .any(|word| words.contains(&word))
 }
 
 #[cfg(test)]

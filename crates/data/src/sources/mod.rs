@@ -4,11 +4,17 @@
 //!   built-in tasks.
 //! - `spec` resolves the sources of a config, `stream` converts a whole source, and `progress` reports
 //!   how far it has come.
+//! - `file` chooses the reader of a file, and `sample` reads the first rows.
+//! - `report` counts used and skipped rows, and `warnings` reports likely mistakes.
 
 pub(crate) mod arithmetic;
+pub(crate) mod file;
 pub mod folder;
 pub(crate) mod progress;
+pub(crate) mod report;
+pub(crate) mod sample;
 mod shards;
 pub(crate) mod source;
 pub(crate) mod spec;
 pub(crate) mod stream;
+pub(crate) mod warnings;

@@ -4,8 +4,10 @@ use std::path::Path;
 
 use regex::regex;
 
-use super::source::MAX_FILES;
 use crate::{DataError, SourceFile};
+
+/// Maximum number of files in a range such as `{00..09}`.
+pub(super) const MAX_FILES: usize = 10_000;
 
 /// A name with a range that has no end, such as `train/{0000..}.parquet`.
 pub(super) struct OpenRange<'a> {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tina_config::{Answers, BadRows, RunConfig, SourceSection};
-use tina_reward::{Reward, RewardKind};
+use tina_reward::Reward;
 
 use crate::{
     DataError, Example, Filter, PromptTemplate, ReaderOptions, RowFormat, RowReward, Source,
-    ToolReader, dataset::reward_scope, read_examples,
+    ToolReader, conversion::row_reward::rewards_need_rows, read_examples,
 };
 
 /// The settings of one source, with defaults inherited from `[data]`.
@@ -115,7 +115,7 @@ impl SourceSpec {
         // Rewards for single datasets also score the held-out source, which isn't part of the
         // mixture.
         let is_mixed = data.sources.contains(own);
-        let applies = |reward: &&Reward| !is_mixed || reward_scope::applies(reward, &source);
+        let applies = |reward: &&Reward| !is_mixed || reward_applies(reward, &source);
         let rewards = config.reward.iter().filter(applies);
         Ok(Self {
             format: RowFormat {
@@ -220,16 +220,6 @@ pub(crate) fn or<'a, T>(own: &'a Option<T>, data: &'a T) -> &'a T {
     own.as_ref().unwrap_or(data)
 }
 
-/// Returns whether any reward receives whole rows, or applies only to some of them.
-pub fn rewards_need_rows(config: &RunConfig) -> bool {
-    config.reward.iter().any(|reward| {
-        matches!(
-            reward.kind,
-            RewardKind::External(_) | RewardKind::Python(_) | RewardKind::Code(_)
-        ) || !reward.filter.is_empty()
-    })
-}
-
 /// Returns whether SFT or a `[data]` option needs reference answers.
 fn needs_answers(config: &RunConfig) -> bool {
     has_answers_as_targets(config) && config.sft.source.is_none()
@@ -259,4 +249,15 @@ fn default_source_section(source: &str) -> SourceSection {
         answer: None,
         limit: None,
     }
+}
+
+/// Whether a reward applies to the examples of a dataset in `data.sources`.
+pub(crate) fn reward_applies(reward: &Reward, source: &Source) -> bool {
+    let names = reward.sources.as_ref();
+    names.is_none_or(|names| names.iter().any(|name| is_named(source, name)))
+}
+
+pub(crate) fn is_named(source: &Source, name: &str) -> bool {
+    let as_source = name.parse::<Source>();
+    name == source.name() || as_source.is_ok_and(|named| named.name() == source.name())
 }

@@ -6,17 +6,22 @@ use rayon::prelude::*;
 use tina_config::{Answers, BadRows};
 use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 
-use super::{arithmetic, shards::unread_shards_warning, source::FileReading};
+use super::{
+    arithmetic,
+    sample::sample_with_named_fields,
+    shards::unread_shards_warning,
+    warnings::{self, LabelCounts},
+};
 use crate::{
     BadRow, DataError, Example, Fields, Parts, RowFormat, Source, SourceFile, SourceReport,
     conversion::{
         choices::{is_letter, shows_choices},
         example::read_example,
+        merge::merge,
         target,
     },
-    diagnostics::warnings::{self, LabelCounts},
     error::list_bad_rows,
-    legacy,
+    formats::reading::FileReading,
     rows::{RawRow, Row, field, numbered},
 };
 
@@ -80,7 +85,7 @@ pub fn stream_examples(
         Ok(())
     })?;
     let count = all.len();
-    let mut merged = target::merge(all, task, format.comma).into_iter();
+    let mut merged = merge(all, task, format.comma).into_iter();
     read.report.merged = count - merged.len();
     while merged.len() > 0 {
         take(merged.by_ref().take(BATCH).collect(), &mut read.report)?;
@@ -96,7 +101,7 @@ fn stream_rows(
     take: &mut ExampleSink<'_>,
 ) -> Result<SourceExamples, DataError> {
     let files = source.files()?;
-    let (options, sample, fields) = legacy::sample_with_named_fields(&files, format)?;
+    let (options, sample, fields) = sample_with_named_fields(&files, format)?;
     let format = match source {
         // Built-in tasks have fixed field names.
         Source::Arithmetic { .. } => RowFormat {
@@ -235,7 +240,7 @@ impl RowReader<'_> {
         let warnings: String = report
             .warnings
             .iter()
-            .map(|one| format!("\n{one}"))
+            .map(|warning| format!("\n{warning}"))
             .collect();
         if report.rows == report.bad {
             let (file, rows) = (&report.source, report.rows);

@@ -1,6 +1,6 @@
 //! Why a suite can't be found or read.
 
-use super::{HELD_OUT, find::SUITES};
+use super::{HELD_OUT, suite::SUITES};
 use crate::DataError;
 
 #[derive(Debug, thiserror::Error)]

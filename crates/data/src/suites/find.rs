@@ -4,21 +4,8 @@ use std::path::{Path, PathBuf};
 
 use tina_config::{PromptStyle, RunConfig};
 
-use super::{HELD_OUT, Suite, SuiteError};
+use super::{HELD_OUT, Suite, SuiteError, suite::SUITES};
 use crate::{DataError, Source};
-
-/// The built-in benchmark suites, each as its name, its dataset on the Hugging Face Hub, and its
-/// split. The list has GSM8K's test split and the datasets that the Tina paper evaluates on
-/// (`scripts/eval/run_eval_custom_tasks.py` of shangshang-wang/Tina).
-pub(super) const SUITES: [(&str, &str, &str); 7] = [
-    ("aime24", "HuggingFaceH4/aime_2024", "default/train"),
-    ("aime25", "yentinglin/aime_2025", "default/train"),
-    ("amc23", "knoveleng/AMC-23", "default/train"),
-    ("math500", "HuggingFaceH4/MATH-500", "default/test"),
-    ("minerva", "knoveleng/Minerva-Math", "default/train"),
-    ("gpqa", "Idavidrein/gpqa", "gpqa_diamond/train"),
-    ("gsm8k", "openai/gsm8k", "main/test"),
-];
 
 /// Returns the source of the Parquet file that the Hub generates for a dataset split.
 pub(super) fn on_hub(dataset: &str, split: &str) -> String {

@@ -1,11 +1,8 @@
 use std::path::Path;
 
-use tina_config::RunConfig;
+use tina_config::{PromptStyle, RunConfig};
 
-use super::{
-    find::{SUITES, on_hub},
-    *,
-};
+use super::{find::on_hub, suite::SUITES, *};
 use crate::{DataError, Example, Source};
 
 const FINDER: SuiteFinder<'static> = SuiteFinder {

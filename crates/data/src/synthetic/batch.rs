@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 use tina_reply::ThinkBlock;
 
-use crate::synthetic::task::{
+use super::task::{
     ExampleKind, GeneratedExample, GenerationTask, MAX_FEW_SHOT_EXAMPLES, NO_FUNCTION,
     tool_call_message,
 };
@@ -190,7 +190,7 @@ impl GenerationBatch<'_> {
         };
         let is_required = |name: &str| {
             let mut required = schema["required"].as_array().into_iter().flatten();
-            required.any(|one| one == name)
+            required.any(|parameter| parameter == name)
         };
         let (mut focus, mut optional) = (Vec::new(), vec![None]);
         // Offset each required argument's value by the number of cycles that the earlier arguments
@@ -234,41 +234,64 @@ impl GenerationBatch<'_> {
     }
 
     fn example(&self, written: &Value) -> Option<GeneratedExample> {
-        let text = |key: &str| Some(written[key].as_str()?.trim()).filter(|text| !text.is_empty());
-        let user = |key: &str| Some(json!({"role": "user", "content": text(key)?}));
-        let call = |key: &str| {
-            let mut arguments = written[key].as_object()?.clone();
-            // Models write null or an empty string for arguments that the request doesn't mention.
-            arguments.retain(|_, value| !value.is_null() && value != "");
-            let name = self.kind.name();
-            let fits = self.task.tools.validation_error(name, &arguments).is_none();
-            fits.then(|| json!({"name": name, "arguments": arguments}))
-        };
         let mut messages = Vec::new();
         let answer = match self.kind {
             ExampleKind::Call(_) => {
-                if let Some(earlier) = user("earlier_request") {
-                    let called = tool_call_message(vec![call("earlier_arguments")?]);
-                    let result = json!({"role": "tool", "tool_call_id": called["tool_calls"][0]["id"], "content": "ok"});
-                    let done = json!({"role": "assistant", "content": "Done."});
-                    messages = vec![earlier, called, result, done];
+                if let Some(request) = user_message(&written["earlier_request"]) {
+                    let call = self.valid_call(&written["earlier_arguments"])?;
+                    messages = finished_exchange(request, call);
                 }
-                json!([call("arguments")?]).to_string()
+                json!([self.valid_call(&written["arguments"])?]).to_string()
             }
             ExampleKind::NoCall => NO_FUNCTION.to_owned(),
             ExampleKind::Label(label) => {
-                let is_other =
-                    text("answer").is_some_and(|given| !given.eq_ignore_ascii_case(label));
-                (!is_other).then(|| label.clone())?
+                if let Some(given) = filled_text(&written["answer"])
+                    && !given.eq_ignore_ascii_case(label)
+                {
+                    return None;
+                }
+                label.clone()
             }
             ExampleKind::Open => match &written["answer"] {
-                Value::Null | Value::String(_) => text("answer")?.to_owned(),
+                Value::Null | Value::String(_) => filled_text(&written["answer"])?.to_owned(),
                 value => value.to_string(),
             },
         };
-        messages.push(user("request")?);
+
+        messages.push(user_message(&written["request"])?);
         Some(GeneratedExample { messages, answer })
     }
+
+    /// Returns the call of this batch's function, if the arguments match its schema.
+    fn valid_call(&self, arguments: &Value) -> Option<Value> {
+        let mut arguments = arguments.as_object()?.clone();
+        // Models write null or an empty string for arguments that the request doesn't mention.
+        arguments.retain(|_, value| !value.is_null() && value != "");
+
+        let name = self.kind.name();
+        if self.task.tools.validation_error(name, &arguments).is_some() {
+            return None;
+        }
+        Some(json!({"name": name, "arguments": arguments}))
+    }
+}
+
+fn filled_text(value: &Value) -> Option<&str> {
+    let text = value.as_str()?.trim();
+    (!text.is_empty()).then_some(text)
+}
+
+fn user_message(text: &Value) -> Option<Value> {
+    Some(json!({"role": "user", "content": filled_text(text)?}))
+}
+
+/// Returns the messages of a request that a tool call has fulfilled.
+fn finished_exchange(request: Value, call: Value) -> Vec<Value> {
+    let called = tool_call_message(vec![call]);
+    let id = &called["tool_calls"][0]["id"];
+    let result = json!({"role": "tool", "tool_call_id": id, "content": "ok"});
+    let done = json!({"role": "assistant", "content": "Done."});
+    vec![request, called, result, done]
 }
 
 #[cfg(test)]

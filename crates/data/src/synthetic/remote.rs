@@ -4,7 +4,10 @@ use std::{
     collections::HashMap,
     path::Path,
     str::FromStr,
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::{
+        Mutex, OnceLock, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
     thread,
     time::Instant,
 };
@@ -15,7 +18,8 @@ use tina_base::digest::{hex, sha256};
 use tina_http_client::openai::{OpenAiServer, ServerError};
 use tina_model_files::{ChatMessage, ChatRole};
 
-use crate::{Example, synthetic::lines::LineFile};
+use super::lines::LineFile;
+use crate::Example;
 
 /// The price in US dollars per million input tokens and per million output tokens.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -64,7 +68,7 @@ impl RemotePrompt {
         }
         if messages
             .first()
-            .is_some_and(|one| one.role != ChatRole::System)
+            .is_some_and(|message| message.role != ChatRole::System)
         {
             messages.splice(..0, system.map(ChatMessage::system));
         }
@@ -85,7 +89,7 @@ impl RemotePrompt {
         // The API expects the arguments of earlier tool calls as a JSON string.
         let calls = messages
             .iter_mut()
-            .filter_map(|one| one.get_mut("tool_calls")?.as_array_mut());
+            .filter_map(|message| message.get_mut("tool_calls")?.as_array_mut());
         for call in calls.flatten() {
             let arguments = &mut call["function"]["arguments"];
             if !arguments.is_string() {
@@ -163,28 +167,39 @@ impl RemoteModel {
         requests: impl Iterator<Item = Value>,
     ) -> (Vec<RemoteReply>, Option<String>) {
         let requests: Vec<Value> = requests.collect();
-        let replies: Vec<OnceLock<RemoteReply>> =
-            requests.iter().map(|_| OnceLock::new()).collect();
-        let (waiting, error) = (Mutex::new(requests.iter().zip(&replies)), OnceLock::new());
-        let next = || {
-            waiting
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .next()
+        let queue = RequestQueue {
+            replies: requests.iter().map(|_| OnceLock::new()).collect(),
+            requests,
+            next: AtomicUsize::new(0),
+            first_error: OnceLock::new(),
         };
-        let work = || {
-            while let Some((request, reply)) = next()
-                && error.get().is_none()
-            {
-                match self.complete(request) {
-                    Ok(new) => drop(reply.set(new)),
-                    Err(new) => drop(error.set(new)),
+
+        thread::scope(|scope| {
+            for _ in 0..self.slots {
+                scope.spawn(|| self.complete_queued(&queue));
+            }
+        });
+
+        let replies = queue.replies.into_iter().map_while(OnceLock::into_inner);
+        (replies.collect(), queue.first_error.into_inner())
+    }
+
+    /// Sends one request after another, until none is left or any thread has failed.
+    fn complete_queued(&self, queue: &RequestQueue) {
+        loop {
+            let index = queue.next.fetch_add(1, Ordering::Relaxed);
+            if index >= queue.requests.len() || queue.first_error.get().is_some() {
+                return;
+            }
+            match self.complete(&queue.requests[index]) {
+                Ok(reply) => {
+                    let _ = queue.replies[index].set(reply);
+                }
+                Err(error) => {
+                    let _ = queue.first_error.set(error);
                 }
             }
-        };
-        thread::scope(|scope| (0..self.slots).for_each(|_| drop(scope.spawn(work))));
-        let replies = replies.into_iter().map_while(OnceLock::into_inner);
-        (replies.collect(), error.into_inner())
+        }
     }
 
     fn complete(&self, request: &Value) -> Result<RemoteReply, String> {
@@ -231,6 +246,14 @@ impl RemoteModel {
         replies().insert(key, reply.clone());
         Ok(reply)
     }
+}
+
+/// The requests that several threads share, each with a place for its reply.
+struct RequestQueue {
+    requests: Vec<Value>,
+    replies: Vec<OnceLock<RemoteReply>>,
+    next: AtomicUsize,
+    first_error: OnceLock<String>,
 }
 
 fn text_with_calls(message: &Value) -> String {

@@ -68,16 +68,22 @@ impl ExampleKind {
 impl GeneratedExample {
     /// Returns the last user message.
     pub(crate) fn request(&self) -> &str {
-        let last = self.messages.iter().rfind(|one| one["role"] == "user");
+        let last = self
+            .messages
+            .iter()
+            .rfind(|message| message["role"] == "user");
         last.and_then(|last| last["content"].as_str())
             .unwrap_or_default()
     }
 
     /// Returns the deduplication key, which ignores case, whitespace and punctuation.
     pub(crate) fn key(&self) -> String {
-        let user_text = self.messages.iter().filter(|one| one["role"] == "user");
+        let user_text = self
+            .messages
+            .iter()
+            .filter(|message| message["role"] == "user");
         let user_text = user_text
-            .filter_map(|one| one["content"].as_str())
+            .filter_map(|message| message["content"].as_str())
             .flat_map(str::chars);
         let counts = |c: &char| !c.is_whitespace() && !".,!?;:'\"".contains(*c);
         user_text
@@ -101,7 +107,9 @@ impl GenerationTask {
     /// Creates a task that generates more examples like these seed examples. `fields` names their
     /// question and answer fields. `has_tools_file` is true if a separate file defines their tools.
     pub fn from_examples(examples: &[Example], fields: [&str; 2], has_tools_file: bool) -> Self {
-        let chat = examples.iter().find_map(|one| one.tool_chat.as_ref());
+        let chat = examples
+            .iter()
+            .find_map(|example| example.tool_chat.as_ref());
         let to_generated = |example: &Example| GeneratedExample {
             messages: RemotePrompt::from_example(example, None).messages,
             answer: example.answer.text().to_owned(),
@@ -136,11 +144,11 @@ impl GenerationTask {
         let labels: BTreeSet<&str> = self
             .seed_examples
             .iter()
-            .map(|one| one.answer.trim())
+            .map(|example| example.answer.trim())
             .collect();
         let are_short = labels
             .iter()
-            .all(|one| one.split_whitespace().count() <= LABEL_WORDS);
+            .all(|answer| answer.split_whitespace().count() <= LABEL_WORDS);
         let are_labels =
             are_short && labels.len() > 1 && 3 * labels.len() <= 2 * self.seed_examples.len();
         if !are_labels {

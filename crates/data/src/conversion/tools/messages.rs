@@ -6,7 +6,7 @@ use tina_model_files::{ChatMessage, ChatRole, ChatToolCall};
 use tina_reply::calls::ParsedToolCall;
 
 use super::{ToolList, parse_if_string, parts, schema};
-use crate::{ReaderOptions, conversion::traces::read_reasoning};
+use crate::{ReaderOptions, formats::reasoning::read_reasoning};
 
 /// The JSON keys that may hold a chat message's role. The next constant lists the keys for its
 /// content.
@@ -286,11 +286,11 @@ pub(super) fn up_to_call(messages: &[ChatMessage]) -> Option<(Vec<ChatMessage>, 
     let results = messages
         .iter()
         .rev()
-        .take_while(|one| one.role == ChatRole::Tool);
+        .take_while(|message| message.role == ChatRole::Tool);
     let (call, before) = messages[..messages.len() - results.count()].split_last()?;
     let has_prompt = before
         .last()
-        .is_some_and(|one| one.role != ChatRole::System);
+        .is_some_and(|message| message.role != ChatRole::System);
     let is_answered = messages.last()?.role == ChatRole::Tool;
     if !has_prompt || !is_answered || !call.has_tool_calls() {
         return None;

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::{messages::message_text, parse_if_string};
-use crate::conversion::traces::{read_reasoning, reasoning_part};
+use crate::formats::reasoning::{read_reasoning, reasoning_part};
 
 enum ContentPart {
     Text(String),

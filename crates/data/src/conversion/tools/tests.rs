@@ -1,6 +1,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::RowFormat;
 
 fn tools() -> Value {
     let play = json!({"type": "object", "required": ["artist"], "properties": {

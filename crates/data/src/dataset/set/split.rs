@@ -11,10 +11,9 @@ use super::Dataset;
 use crate::{
     DataError, DataReport, SourceReport,
     dataset::{
-        batch_sizes::BatchSizes, epochs::order_by, mixture::Mixture, near_duplicates,
-        sft_source::SftPrompts,
+        batch_sizes::BatchSizes, epochs::order_by, mixture::Mixture, sft_source::SftPrompts,
     },
-    prompts::{packed::PackedPrompts, prompt_filter::PreparedPrompts},
+    prompts::{near_duplicates, packed::PackedPrompts, prepared::PreparedPrompts},
     sources::spec::{SourceSpec, distinct_names},
 };
 
@@ -27,17 +26,16 @@ impl Dataset {
     ) -> Result<Self, DataError> {
         let PreparedPrompts { packed, index } = prepared;
         let unsplit = Arc::new(index.clone());
-        let sources = index.sources.into_iter();
-        let (mut pools, sources): (Vec<Vec<u32>>, Vec<SourceReport>) = sources
-            .map(|usable| (usable.prompts, usable.report))
-            .unzip();
         let mut report = DataReport {
-            sources,
-            held_out_source: None,
-            sft_source: None,
             prompt_tokens: index.lengths,
+            ..DataReport::default()
         };
         report.prompt_tokens.sort_unstable();
+        let mut pools = Vec::new();
+        for source in index.sources {
+            pools.push(source.prompts);
+            report.sources.push(source.report);
+        }
 
         let sources = name_sources(&pools, specs);
         let held_out = if let Some(source) = index.held_out {
@@ -49,12 +47,8 @@ impl Dataset {
             if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
                 return Err(nothing_left(config, &report));
             }
-            hold_out(
-                &mut pools,
-                wanted,
-                config.held_out_seed(),
-                &mut report.sources,
-            )
+            let seed = config.held_out_seed();
+            hold_out(&mut pools, wanted, seed, &mut report.sources)
         };
 
         let near_keys = &index.near_keys;
@@ -70,10 +64,12 @@ impl Dataset {
             sft = SftPrompts::new(config, &mut source, near_keys, &held_out)?;
             report.sft_source = Some(source.report);
         }
+
         let mixture = regroup(config, specs, &packed, &mut pools, &mut report.sources);
         if pools.iter().any(Vec::is_empty) {
             return Err(nothing_left(config, &report));
         }
+
         Ok(Self {
             prompts: Arc::new(packed),
             unsplit,

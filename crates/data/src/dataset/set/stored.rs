@@ -18,14 +18,12 @@ use serde::{Deserialize, Serialize};
 use tina_base::atomic_file::{ReplaceOptions, replace_file_with};
 use tina_config::RunConfig;
 
-use super::{Dataset, preparation::Preparation};
+use super::{Dataset, check_reward_filters, preparation::Preparation};
 use crate::{
-    DataError, ProgressCallback, PromptRenderer, ReaderOptions,
-    dataset::reward_scope,
-    legacy,
+    DataError, ProgressCallback, PromptRenderer, ReaderOptions, legacy,
     prompts::{
         packed::PackedPrompts,
-        prompt_filter::{PreparedPrompts, PromptIndex},
+        prepared::{PreparedPrompts, PromptIndex},
         stored_prompts::StoredPrompt,
     },
     sources::spec::Sources,
@@ -198,7 +196,7 @@ impl StoredExamples {
         if !data.used().all(|at| self.is_stored[*at as usize]) {
             return Ok(None);
         }
-        reward_scope::check_matches(config, &data)?;
+        check_reward_filters(config, &data)?;
         data.options = legacy::options_named(&self.header.reader);
         Ok(Some(ExampleSnapshot {
             data,

@@ -5,8 +5,12 @@ use std::{collections::HashSet, sync::Arc};
 use tina_config::RunConfig;
 use tina_model_files::TextModel;
 
-use super::{Dataset, Prompt, key};
-use crate::{DataError, suites::LoadedSuite};
+use super::{Dataset, key};
+use crate::{
+    DataError,
+    prompts::prompt::Prompt,
+    suites::{LoadedSuite, RenderedSuite, Suite, SuiteError, SuiteFinder},
+};
 
 impl Dataset {
     /// Loads `eval.suites`. `base_model` must still have its own chat template.
@@ -43,7 +47,69 @@ impl Dataset {
         let trained: HashSet<u64> = numbers.map(|at| key(&self.prompts.tokens(*at))).collect();
         prompts
             .iter()
-            .filter(|one| trained.contains(&key(&one.tokens)))
+            .filter(|prompt| trained.contains(&key(&prompt.tokens)))
             .count()
+    }
+}
+
+impl LoadedSuite {
+    /// Loads `eval.suites` for a run that trains on `data`. `base_model` must still have its own chat
+    /// template.
+    fn load_all(
+        config: &RunConfig,
+        base_model: &TextModel,
+        data: &Dataset,
+    ) -> Result<Vec<Self>, DataError> {
+        let suites = SuiteFinder::for_training(config)
+            .find_all(&config.eval.suites)?
+            .into_iter();
+        suites
+            .map(|suite| Self::load(&suite, config, base_model, data))
+            .collect()
+    }
+
+    fn load(
+        suite: &Suite,
+        config: &RunConfig,
+        base_model: &TextModel,
+        data: &Dataset,
+    ) -> Result<Self, DataError> {
+        let name = suite.name.clone();
+        if suite.is_benchmark() && config.has_environment() {
+            return Err(SuiteError::WithEnvironment.in_suite(&name));
+        }
+        let RenderedSuite {
+            mut prompts,
+            mut caveats,
+            ..
+        } = suite.render(config, base_model, usize::MAX)?;
+        for prompt in &mut prompts {
+            prompt.id = format!("{name}/{}", prompt.id);
+        }
+
+        // A suite that the run's templates can't render has no prompt in common with the training set.
+        let as_in_training = suite
+            .as_in_training()
+            .render(config, base_model, usize::MAX);
+        let seen = as_in_training.map_or(0, |rendered| data.count_in_training(&rendered.prompts));
+        if seen > 0 {
+            caveats.push(format!(
+                "The training set has {seen} of the {} prompts of {name}, so its results are optimistic.",
+                prompts.len()
+            ));
+        }
+        let is_constrained = !config.grammar().is_empty()
+            || config.data.form_field.is_some()
+            || config.sampling.tool_schemas;
+        if is_constrained && !config.has_environment() {
+            caveats.push(format!("{name} is sampled without constrained decoding."));
+        }
+
+        Ok(Self {
+            name,
+            digest: Dataset::to_evaluate(&prompts).digest(),
+            prompts: prompts.into_iter().map(Arc::new).collect(),
+            caveats,
+        })
     }
 }

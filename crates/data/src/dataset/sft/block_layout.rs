@@ -8,15 +8,6 @@ use super::ANSWER;
 /// A placeholder for finding the reasoning in a rendered chat template.
 const REASONING: &str = "@reasoning@";
 
-/// Returns the think tags of a model's chat template or vocabulary.
-pub(crate) fn own_tags(model: &TextModel) -> Option<ThinkTags> {
-    let in_template = model
-        .chat
-        .as_ref()
-        .and_then(|chat| ThinkTags::from_template(chat.text()));
-    in_template.or_else(|| tina_grammar::think_tokens(&model.tokenizer))
-}
-
 /// A model's think tags, and the text around them.
 #[derive(Debug)]
 pub(super) struct BlockLayout {

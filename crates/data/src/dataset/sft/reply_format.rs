@@ -7,10 +7,8 @@ use tina_model_files::{ChatMessage, ChatTemplate, ChatToolCall, Result, TextMode
 use tina_reply::{ParsedReply, ReasoningMode, ReplyStart, ThinkBlock, ThinkTags};
 use tina_reward::calls::ExpectedCall;
 
-use super::{
-    ANSWER,
-    block_layout::{BlockLayout, own_tags},
-};
+use super::{ANSWER, block_layout::BlockLayout};
+use crate::prompts::render::own_tags;
 
 /// Converts a reference answer, which is text or tool calls as JSON, to an assistant's message.
 pub fn reference_message(answer: &str, model: &TextModel) -> ChatMessage {

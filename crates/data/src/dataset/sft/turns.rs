@@ -2,11 +2,10 @@
 
 use std::ops::Range;
 
-use tina_model_files::ChatMessage;
-use tina_model_files::{ChatTemplate, Result, TextModel};
+use tina_model_files::{ChatMessage, ChatTemplate, Result, TextModel};
 
-use super::{ANSWER, SftExample};
-use crate::Prompt;
+use super::ANSWER;
+use crate::{Prompt, conversion::sft_example::SftExample};
 
 /// A placeholder for finding a user's message in a rendered chat template.
 const QUESTION: &str = "@question@";

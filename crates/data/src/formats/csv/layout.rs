@@ -12,8 +12,10 @@ use super::{
 };
 use crate::{
     ReaderOptions,
-    conversion::fields::{is_known, is_question},
-    formats::headings::names_below_headings,
+    formats::{
+        field_names::{is_known, is_question},
+        headings::names_below_headings,
+    },
     looks::{is_address, is_date, mostly, recur},
     rows::place_name,
 };
@@ -64,7 +66,9 @@ struct CandidateSplit {
 impl TableLayout {
     /// Returns whether some separator splits most lines into the same number of cells.
     pub(super) fn is_even(start: &[u8]) -> bool {
-        let mut splits = SEPARATORS.iter().map(|one| CandidateSplit::by(start, *one));
+        let mut splits = SEPARATORS
+            .iter()
+            .map(|separator| CandidateSplit::by(start, *separator));
         splits.any(|split| split.is_even && split.records.len() >= MIN_CONSISTENT_ROWS)
     }
 
@@ -73,7 +77,7 @@ impl TableLayout {
         let splits = separators
             .iter()
             .rev()
-            .map(|one| CandidateSplit::by(start, *one));
+            .map(|separator| CandidateSplit::by(start, *separator));
         let best = splits.max_by_key(|split| {
             let first = split.first.map(Reverse);
             // Text has many commas, so a file that is known to have tabs is split at those.
@@ -170,41 +174,65 @@ fn is_data(first: &StringRecord, rest: &[StringRecord], options: &ReaderOptions)
     if rest.len() < MIN_ROWS {
         return false;
     }
-    let columns: Vec<(&str, Vec<&str>)> = first
-        .iter()
-        .enumerate()
-        .map(|(at, name)| {
-            let values = rest.iter().filter_map(|row| row.get(at));
-            (name, values.filter(|value| !value.is_empty()).collect())
-        })
-        .filter(|(name, values): &(&str, Vec<&str>)| !name.is_empty() && !values.is_empty())
-        .collect();
+
+    // A column may be named after one of its labels, but then the other names stand out.
+    let columns = filled_columns(first, &rest);
     let labels = columns
         .iter()
-        .filter(|(name, values)| is_label(name, values))
+        .filter(|column| is_label(column.first, &column.values))
         .count();
-    // A column may be named after one of its labels, but then the other names stand out.
-    let stands_out = |(name, values): &&(&str, Vec<&str>)| {
-        is_label(values[0], values) && !values.contains(name)
-            || is_one_of(name, values) == Some(false)
-    };
-    if labels > 0
-        && (!options.more_table_layouts || labels >= columns.iter().filter(stands_out).count())
-    {
+    let outliers = columns.iter().filter(|column| column.first_stands_out());
+    if labels > 0 && (!options.more_table_layouts || labels >= outliers.count()) {
         return true;
     }
-    // pandas writes `0,1,2` as the header of unnamed columns.
-    let is_place = |(at, name): (usize, &str)| [at, at + 1].iter().any(|at| at.to_string() == name);
-    let is_name = |(name, values): &(&str, Vec<&str>)| {
-        is_known(name) || is_one_of(name, values) == Some(false)
-    };
-    let is_value = |(name, values): &(&str, Vec<&str>)| {
-        is_one_of(name, values) == Some(true)
-            || options.more_table_layouts && is_as_long(name, values)
-    };
-    !first.iter().enumerate().all(is_place)
-        && !columns.iter().any(is_name)
-        && columns.iter().any(is_value)
+
+    if has_column_numbers(first) || columns.iter().any(Column::starts_with_name) {
+        return false;
+    }
+    columns
+        .iter()
+        .any(|column| column.starts_with_value(options))
+}
+
+/// A column's first cell, which may be its name, and the filled cells below it.
+struct Column<'a> {
+    first: &'a str,
+    values: Vec<&'a str>,
+}
+
+impl Column<'_> {
+    fn first_stands_out(&self) -> bool {
+        is_label(self.values[0], &self.values) && !self.values.contains(&self.first)
+            || is_one_of(self.first, &self.values) == Some(false)
+    }
+
+    fn starts_with_name(&self) -> bool {
+        is_known(self.first) || is_one_of(self.first, &self.values) == Some(false)
+    }
+
+    fn starts_with_value(&self, options: &ReaderOptions) -> bool {
+        is_one_of(self.first, &self.values) == Some(true)
+            || options.more_table_layouts && is_as_long(self.first, &self.values)
+    }
+}
+
+fn filled_columns<'a>(first_row: &'a StringRecord, rest: &[&'a StringRecord]) -> Vec<Column<'a>> {
+    let mut columns = Vec::new();
+    for (index, first) in first_row.iter().enumerate() {
+        let mut values: Vec<&str> = rest.iter().filter_map(|row| row.get(index)).collect();
+        values.retain(|value| !value.is_empty());
+        if !first.is_empty() && !values.is_empty() {
+            columns.push(Column { first, values });
+        }
+    }
+    columns
+}
+
+/// pandas writes `0,1,2` as the header of unnamed columns.
+fn has_column_numbers(row: &StringRecord) -> bool {
+    row.iter()
+        .enumerate()
+        .all(|(index, cell)| cell == index.to_string() || cell == (index + 1).to_string())
 }
 
 /// Returns whether `text` is too long for a column's name, and about as long as the column's values.

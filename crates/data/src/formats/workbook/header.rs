@@ -5,14 +5,14 @@ use std::io::Cursor;
 use super::sheet::SheetRow;
 use crate::{
     DataError, ReaderOptions,
-    conversion::fields::is_question,
     formats::{
         csv,
+        field_names::is_question,
         headings::{self, names_below_headings},
+        reading::FileReading,
         text::utf8,
     },
     rows::{Row, place_name},
-    sources::source::FileReading,
 };
 
 /// Number of leading rows that are searched for the header.

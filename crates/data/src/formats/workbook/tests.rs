@@ -279,7 +279,7 @@ fn a_damaged_or_empty_workbook_is_an_error() {
     let empty = xlsx(folder.path(), &[("Empty", "")]);
     assert!(error(&empty).contains("are empty"));
     let bytes = fs::read(empty).unwrap();
-    for extension in EXTENSIONS {
+    for extension in WORKBOOK_EXTENSIONS {
         let path = folder.path().join("damaged").with_extension(extension);
         for content in [&bytes[..bytes.len() / 2], b"a,b\n", b""] {
             fs::write(&path, content).unwrap();

@@ -4,11 +4,11 @@
 use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
 
-use super::traces::{read_reasoning, reasoning_part};
-use crate::{
-    ReaderOptions,
-    rows::{Row, text},
+use super::{
+    object::{Row, text},
+    reasoning::{read_reasoning, reasoning_part},
 };
+use crate::{ReaderOptions, options::role};
 
 /// Standard key pairs for a message's role and content. Any role name is accepted with these.
 const LAYOUTS: [(&str, &str); 2] = [("role", "content"), ("from", "value")];
@@ -68,18 +68,6 @@ fn speaker<'a>(turn: &'a Row, options: &ReaderOptions) -> Option<(&'a str, &'a V
         let (name, message_text) = read(who, what)?;
         Some((role(name)?, message_text))
     })
-}
-
-/// Maps a role name from a dataset to the name that chat templates use.
-pub(crate) fn role(name: &str) -> Option<&'static str> {
-    match name.to_lowercase().as_str() {
-        "system" | "developer" => Some("system"),
-        "user" | "human" | "prompter" | "customer" | "usr" => Some("user"),
-        "assistant" | "gpt" | "chatgpt" | "model" | "bot" | "chatbot" | "ai" | "agent" => {
-            Some("assistant")
-        }
-        _ => None,
-    }
 }
 
 /// Parses an object that holds two messages keyed by role, such as `{"human": …, "assistant": …}`.

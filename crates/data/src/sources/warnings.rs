@@ -7,10 +7,8 @@ use tina_reward::{ReferenceAnswer, ReferenceAnswerKind, task::TaskName};
 
 use crate::{
     Example, Filter, RowFormat,
-    conversion::{
-        conversation::last_answer,
-        decisions::{self, DECISION},
-    },
+    conversion::decisions::{self, DECISION},
+    formats::conversation::last_answer,
     looks::{MAX_LABELS, are_classes, is_address, is_date, label_key, mostly},
     rows::{Row, field, shown, text},
 };
@@ -93,12 +91,12 @@ impl LabelCounts {
         // The verifier understands numbers in words, such as "twelve".
         let is_number = |text| *ReferenceAnswer::read(text).kind() == ReferenceAnswerKind::Number;
         let answers = self.non_numeric.values();
-        answers.filter(|one| !is_number(&one.answer)).collect()
+        answers.filter(|entry| !is_number(&entry.answer)).collect()
     }
 
     /// Returns the answers that occur only once, if all other answers are repeated labels.
     fn singleton_answers(&self) -> Vec<&Occurrences> {
-        let is_lone = |one: &&Occurrences| one.count == 1 && !one.answer.trim().is_empty();
+        let is_lone = |entry: &&Occurrences| entry.count == 1 && !entry.answer.trim().is_empty();
         let lone: Vec<&Occurrences> = self.counts.values().filter(is_lone).collect();
         let are_labels = self.counts.len() <= MAX_LABELS
             && self.counts.len() > lone.len() + 1
@@ -180,9 +178,12 @@ fn answer_warnings(labels: &LabelCounts, field: &str, filters: &[Filter]) -> Vec
     let mut warnings = Vec::new();
     let non_numeric = labels.among_numbers();
     if let Some(first) = non_numeric.first() {
-        let answers: Vec<&str> = non_numeric.iter().map(|one| one.answer.as_str()).collect();
+        let answers: Vec<&str> = non_numeric
+            .iter()
+            .map(|entry| entry.answer.as_str())
+            .collect();
         let shown: Vec<String> = answers.iter().map(|answer| abbreviated(answer)).collect();
-        let count: usize = non_numeric.iter().map(|one| one.count).sum();
+        let count: usize = non_numeric.iter().map(|entry| entry.count).sum();
         warnings.push(format!(
             "the answers are numbers, except for {} in {count} of {} examples, such as example {}; if that is a \
              mistake, {} leaves them out",
@@ -193,7 +194,7 @@ fn answer_warnings(labels: &LabelCounts, field: &str, filters: &[Filter]) -> Vec
         ));
     }
     for lone in labels.singleton_answers() {
-        if non_numeric.iter().any(|one| one.answer == lone.answer) {
+        if non_numeric.iter().any(|entry| entry.answer == lone.answer) {
             continue;
         }
         warnings.push(format!(

@@ -6,15 +6,11 @@ use std::{cmp::Reverse, io::BufRead as _};
 
 use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
 
+use super::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row};
 use crate::{
     DataError,
-    conversion::fields::is_question,
-    formats::{
-        csv::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row},
-        text::Text,
-    },
+    formats::{field_names::is_question, reading::FileReading, text::Text},
     rows::{RawRow, Rows},
-    sources::source::FileReading,
 };
 
 pub(super) fn rows(mut input: Text, name: &str, _: &FileReading) -> Result<Rows, DataError> {

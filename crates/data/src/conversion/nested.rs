@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use crate::{
     Fields, ReaderOptions,
-    conversion::{conversation::is_turn, fields::normalize_name},
-    rows::Row,
+    formats::{conversation::is_turn, field_names::normalize_name},
+    rows::{RawRow, Row, Rows},
 };
 
 /// Maximum nesting depth at which questions are found.
@@ -19,9 +19,35 @@ const QUESTIONS: &str = "questions";
 
 const INSTANCES: &str = "instances";
 
+/// Gives each question its own row, if the first row has several. The rows are then numbered anew.
+pub(crate) fn flatten(whole_rows: Rows, options: &ReaderOptions) -> Rows {
+    let mut whole_rows = whole_rows.peekable();
+    let first = whole_rows.peek().and_then(|first| first.as_ref().ok());
+    if !options.lenient_json || !first.is_some_and(is_nested) {
+        return Box::new(whole_rows);
+    }
+
+    let flat = whole_rows.flat_map(|row| match row.map(|row| row.parse().1) {
+        Ok(Ok(row)) => {
+            let questions = rows(&row).unwrap_or_else(|| vec![row]);
+            questions.into_iter().map(|row| Ok(Ok(row))).collect()
+        }
+        other => vec![other],
+    });
+    Box::new(
+        flat.enumerate()
+            .map(|(index, row)| Ok(RawRow::ready(index + 1, row?))),
+    )
+}
+
+fn is_nested(row: &RawRow) -> bool {
+    let (_, row) = row.clone().parse();
+    row.is_ok_and(|row| rows(&row).is_some())
+}
+
 /// Splits a row into one row per question, each with a copy of the shared fields. Returns `None` if
 /// the row has only one question.
-pub(crate) fn rows(row: &Row) -> Option<Vec<Row>> {
+fn rows(row: &Row) -> Option<Vec<Row>> {
     if Fields::from_rows(std::slice::from_ref(row))
         .question
         .is_some()

@@ -1,0 +1,91 @@
+//! Reads the first rows of a source, from which its fields are detected.
+
+use crate::{
+    DataError, ReaderOptions, RowFormat, SourceFile, conversion::fields::Fields,
+    formats::reading::FileReading, legacy, rows::Row,
+};
+
+/// Number of rows that are sampled for field detection.
+const SAMPLE: usize = 100;
+
+/// The first rows of a source, and what the reader had to say about its files.
+pub struct FirstRows {
+    pub rows: Vec<Row>,
+    pub warnings: Vec<String>,
+}
+
+/// Returns a sample of the first rows of the files, skipping rows that don't parse.
+pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
+    first_rows_as(files, &ReaderOptions::DEFAULT)
+}
+
+/// Like [`first_rows`], but returns up to `count` rows.
+pub fn first_rows_up_to(files: &[SourceFile], count: usize) -> Result<FirstRows, DataError> {
+    read_first_rows(files, &ReaderOptions::DEFAULT, count)
+}
+
+/// Like [`first_rows`], but with the given options.
+pub(crate) fn first_rows_as(
+    files: &[SourceFile],
+    options: &'static ReaderOptions,
+) -> Result<Vec<Row>, DataError> {
+    Ok(read_first_rows(files, options, SAMPLE)?.rows)
+}
+
+fn read_first_rows(
+    files: &[SourceFile],
+    options: &'static ReaderOptions,
+    count: usize,
+) -> Result<FirstRows, DataError> {
+    let how = FileReading::new(options);
+    let mut rows = Vec::new();
+    for file in files {
+        for row in file.rows_as(&[], &how)?.take(count - rows.len()) {
+            rows.extend(row?.parse().1.ok());
+        }
+        if rows.len() >= count {
+            break;
+        }
+    }
+    let warnings = how.take_warnings();
+    Ok(FirstRows { rows, warnings })
+}
+
+/// Reads the first rows and their fields, and returns them with the options to read the source
+/// with. A config may name a column that only an earlier release finds, because that release took
+/// another row for the header. The source is then read as in that release.
+pub(super) fn sample_with_named_fields(
+    files: &[SourceFile],
+    format: &RowFormat,
+) -> Result<(&'static ReaderOptions, Vec<Row>, Fields), DataError> {
+    let read = |options| {
+        let rows = first_rows_as(files, options)?;
+        let fields = Fields::from_rows_as(&rows, options).with_labels(files);
+        let has_all = format.named().all(|name| fields.has(name));
+        Ok::<_, DataError>((has_all, (options, rows, fields)))
+    };
+    let (has_all, own) = read(format.options)?;
+    if has_all || files.is_empty() {
+        return Ok(own);
+    }
+
+    for options in legacy::earlier_column_readers(format.options) {
+        if let Ok((true, earlier)) = read(options) {
+            return Ok(earlier);
+        }
+    }
+    Ok(own)
+}
+
+impl Fields {
+    /// Adds the class names from the metadata of the first file.
+    pub fn with_labels(self, files: &[SourceFile]) -> Self {
+        let labels = files.first().and_then(SourceFile::labels);
+        let list_labels = files.first().and_then(SourceFile::list_labels);
+        Self {
+            labels: labels.unwrap_or_default(),
+            list_labels: list_labels.unwrap_or_default(),
+            ..self
+        }
+    }
+}
