@@ -141,7 +141,7 @@ impl Method {
                 .read
                 .examples
                 .iter()
-                .any(|one| one.reasoning.is_some());
+                .any(|example| example.reasoning.is_some());
         let skips_thinking =
             needs_no_reward && !has_thoughts && template.contains("enable_thinking");
         let thinks =
@@ -333,7 +333,9 @@ impl Draft {
 }
 
 fn has_one_tool_list(examples: &[Example]) -> bool {
-    let chats = examples.iter().filter_map(|one| one.tool_chat.as_ref());
+    let chats = examples
+        .iter()
+        .filter_map(|example| example.tool_chat.as_ref());
     let mut lists = chats.map(|chat| chat.tools.text());
     let first = lists
         .next()

@@ -71,7 +71,7 @@ fn conversation(example: &Example) -> String {
         return chat
             .messages
             .iter()
-            .map(|one| one.to_json().to_string())
+            .map(|message| message.to_json().to_string())
             .collect();
     }
     let earlier = example
@@ -89,7 +89,7 @@ pub(crate) fn longest_prompt(
     let conversations: Vec<String> = examples.iter().map(conversation).collect();
     let tools = examples
         .iter()
-        .filter_map(|one| Some(one.tool_chat.as_ref()?.tools.text()));
+        .filter_map(|example| Some(example.tool_chat.as_ref()?.tools.text()));
     Ok(longest(conversations.iter().map(String::as_str), model)? + longest(tools, model)?)
 }
 

@@ -105,7 +105,7 @@ pub(crate) fn request_column(
     let is_text = |path: &&String| {
         let column = table.column(path);
         request.question.is_some()
-            || column.is_some_and(|one| one.value_type == ValueType::Text)
+            || column.is_some_and(|column| column.value_type == ValueType::Text)
             || table.has_messages(path)
     };
     let given = Given {
@@ -236,7 +236,7 @@ fn ambiguity_error(
     let is_layer = |column: &Column| {
         [column, target]
             .iter()
-            .all(|one| one.value_type == ValueType::Tags)
+            .all(|column| column.value_type == ValueType::Tags)
     };
     rivals.retain(|column| !is_layer(column) && !column.has_decisions());
     let mut rivals = paths(&rivals);

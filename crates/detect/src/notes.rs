@@ -14,41 +14,17 @@ pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns
     let answer = &columns.answer;
     let target = table.column(answer);
     let mut notes = Vec::new();
-    let has_rejected = table
-        .fields
-        .names
+    notes.extend(on_rejected_replies(table, answer));
+    notes.extend(on_other_tags(table, answer));
+
+    let mut targets = columns
+        .answer_fields
         .iter()
-        .any(|name| name.contains("rejected"));
-    if has_rejected && target.is_some_and(|column| column.name.has("chosen selected preferred")) {
-        notes.push(format!(
-            "the replies in \"rejected\" are left out: SFT trains only on those in {answer:?}"
-        ));
-    } else if has_rejected && table.column("chosen").is_some() {
-        notes.push("to train on the preferred replies instead: --answer chosen".to_owned());
-    }
-    let layers = table
-        .columns
-        .iter()
-        .filter(|column| column.value_type == ValueType::Tags);
-    let layers: Vec<&str> = layers.map(|column| &*column.path).collect();
-    if layers.len() > 1 && layers.contains(&&**answer) {
-        let names = layers.join(", ");
-        notes.push(format!(
-            "of the columns with tags ({names}), only {answer:?} is trained on"
-        ));
-    }
-    let is_share = |path: &String| {
-        let column = table.column(path);
-        column.is_some_and(|column| column.value_type == ValueType::Scale)
-    };
-    if columns.answer_fields.iter().any(is_share) {
+        .filter_map(|path| table.column(path));
+    if targets.any(|column| column.value_type == ValueType::Scale) {
         notes.push("with task labels, a share of votes counts as the label from 0.5 on; --task record keeps the numbers".to_owned());
     }
-    let has_markup = |column: &Column| {
-        mostly(&column.cells, |text| {
-            text.contains("<|") || text.contains("### ")
-        })
-    };
+
     if columns.has_kind(&TargetKind::Document)
         && request.task.is_none()
         && target.is_some_and(has_markup)
@@ -61,6 +37,7 @@ pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns
     if request.task.is_none() && has_marked_results(table, columns) {
         notes.push(on_marked_results(request, answer));
     }
+
     for tools in ["responses_create_params.tools", "extra_info.tools_kwargs"] {
         if table.column(tools).is_some() {
             notes.push(format!(
@@ -70,6 +47,48 @@ pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns
         }
     }
     notes
+}
+
+fn on_rejected_replies(table: &Table, answer: &str) -> Option<String> {
+    let names = &table.fields.names;
+    if !names.iter().any(|name| name.contains("rejected")) {
+        return None;
+    }
+
+    if let Some(target) = table.column(answer)
+        && target.name.has("chosen selected preferred")
+    {
+        return Some(format!(
+            "the replies in \"rejected\" are left out: SFT trains only on those in {answer:?}"
+        ));
+    }
+    if table.column("chosen").is_some() {
+        return Some("to train on the preferred replies instead: --answer chosen".to_owned());
+    }
+    None
+}
+
+fn on_other_tags(table: &Table, answer: &str) -> Option<String> {
+    let mut layers = Vec::new();
+    for column in &table.columns {
+        if column.value_type == ValueType::Tags {
+            layers.push(column.path.as_str());
+        }
+    }
+    if layers.len() < 2 || !layers.contains(&answer) {
+        return None;
+    }
+
+    let names = layers.join(", ");
+    Some(format!(
+        "of the columns with tags ({names}), only {answer:?} is trained on"
+    ))
+}
+
+fn has_markup(column: &Column) -> bool {
+    mostly(&column.cells, |text| {
+        text.contains("<|") || text.contains("### ")
+    })
 }
 
 /// Whether the references are worked answers that end with `#### RESULT`, as in GSM8K.

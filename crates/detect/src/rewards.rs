@@ -118,7 +118,10 @@ fn code(tests: &str) -> String {
 /// Returns the names of a file's functions that take `completions`, as TRL's rewards do.
 fn trl_functions(code: &str) -> Vec<&str> {
     let mut names = Vec::new();
-    for found in TRL_FUNCTION.iter().flat_map(|one| one.captures_iter(code)) {
+    for found in TRL_FUNCTION
+        .iter()
+        .flat_map(|pattern| pattern.captures_iter(code))
+    {
         let (_, [name]) = found.extract();
         if !names.contains(&name) {
             names.push(name);
@@ -134,7 +137,7 @@ pub(crate) fn has_trl_functions(code: &str) -> bool {
 fn trl_function(path: &Path, name: &str) -> String {
     format!(
         "[[reward]]\n# A reward function as in TRL. The rewards of all such tables are added; remove those that \
-         shouldn't count.\nkind = \"python\"\nname = {name}\npath = {}\nfunction = {name}\nnot_judged = \"omit\"\n",
+         shouldn't count.\nkind = \"python\"\nname = {name}\npath = {}\nfunction = {name}\nunscored = \"omit\"\n",
         Value::from(path.display().to_string()),
         name = Value::from(name)
     )

@@ -73,7 +73,11 @@ impl Survey {
         if tally.sample.is_empty() {
             oversized.into_iter().for_each(|example| tally.add(example));
         }
-        let examples = tally.sample.into_iter().map(|(_, one)| one).collect();
+        let examples = tally
+            .sample
+            .into_iter()
+            .map(|(_, example)| example)
+            .collect();
         Ok(Self {
             read: SourceExamples { examples, ..read },
             targets: tally.targets,
@@ -88,7 +92,11 @@ impl Survey {
 /// Returns the bytes of an example's conversation, and of its longest answer.
 fn lengths(example: &Example) -> [usize; 2] {
     let earlier: usize = example.earlier.iter().map(|turn| turn.text().len()).sum();
-    let answers = example.answer.each().iter().map(|one| one.text().len());
+    let answers = example
+        .answer
+        .each()
+        .iter()
+        .map(|answer| answer.text().len());
     let reasoning = example.reasoning.as_ref().map_or(0, String::len);
     [
         earlier + example.prompt.len(),
@@ -137,7 +145,7 @@ impl Tally {
         self.conflicting += usize::from(*first_answer != answer);
         let targets = example.answer.each().iter();
         self.targets
-            .extend(targets.map(|one| one.text().to_owned()));
+            .extend(targets.map(|answer| answer.text().to_owned()));
         self.seen += 1;
         let level = if self.is_unusual(&example) {
             u32::MAX
@@ -200,12 +208,17 @@ mod tests {
             (tally.conversations.len(), tally.targets.len()),
             (count, count)
         );
-        let kept =
-            |is: &dyn Fn(&Example) -> bool| tally.sample.iter().filter(|(_, one)| is(one)).count();
+        let kept = |is: &dyn Fn(&Example) -> bool| {
+            tally
+                .sample
+                .iter()
+                .filter(|(_, example)| is(example))
+                .count()
+        };
         assert!((MAX_SAMPLE / 2..=MAX_SAMPLE).contains(&tally.sample.len()));
-        assert_eq!(kept(&|one| one.answer.text() == "rare"), 1);
-        assert_eq!(kept(&|one| one.prompt.starts_with("long")), 1);
-        let odd = kept(&|one| one.answer.text() == "odd") as f64;
+        assert_eq!(kept(&|example| example.answer.text() == "rare"), 1);
+        assert_eq!(kept(&|example| example.prompt.starts_with("long")), 1);
+        let odd = kept(&|example| example.answer.text() == "odd") as f64;
         assert!((odd / tally.sample.len() as f64 - 0.5).abs() < 0.01);
     }
 }

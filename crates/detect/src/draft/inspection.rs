@@ -36,45 +36,22 @@ impl Inspection {
     ) -> Result<Self, DetectError> {
         let (request, columns) = (&found.request, &found.columns);
         let prompt_format = prompt_format(found, model);
-        let format = |task| {
-            Ok::<_, DetectError>(RowFormat {
-                is_chat: prompt_format != PromptFormat::Rendered,
-                ..examples::format(request, columns, task)?
-            })
-        };
-        let known = match request.task {
-            _ if columns.needs_rl => columns.target.clone(),
-            Some(task) => TargetKind::from_task(task).map(|kind| Target::new(kind, "")),
-            None if columns.target.is_some() => columns.target.clone(),
-            None => kind::from_sample(&found.source, columns, &format(TaskName::Answer)?)?,
-        };
+        let known = known_target(found, &prompt_format)?;
         let task = request
             .task
             .or(known.as_ref().map(|target| target.kind.task()));
-        let survey = Survey::read(
-            &found.source,
-            &format(task.unwrap_or(TaskName::Answer))?,
-            room,
-            note,
-        )?;
+
+        let format = row_format(found, &prompt_format, task.unwrap_or(TaskName::Answer))?;
+        let survey = Survey::read(&found.source, &format, room, note)?;
         let examples = &survey.read.examples;
-        let asks = are_questions(examples.iter().map(|one| one.question.as_str()));
+        let asks = are_questions(examples.iter().map(|example| example.question.as_str()));
         let subject = if asks || columns.question == columns.answer || columns.needs_rl {
             None
         } else {
             subject(&columns.answer)
         };
-        let mut target = known.unwrap_or_else(|| {
-            let references: Vec<_> = examples
-                .iter()
-                .map(|one| (&*one.prompt, &one.answer))
-                .collect();
-            Target::for_short_answers(if survey.read.has_choices {
-                TargetKind::Choice
-            } else {
-                TargetKind::from_short_answers(&references, subject.is_none())
-            })
-        });
+
+        let mut target = known.unwrap_or_else(|| short_answer_target(&survey, subject.as_deref()));
         // An instruction to give only the result would contradict the traces.
         let is_result =
             target.kind.is_number() || target.kind == TargetKind::Formula || columns.boxes_answers;
@@ -87,6 +64,7 @@ impl Inspection {
         if request.task.is_some() {
             "--task says so".clone_into(&mut target.reason);
         }
+
         if model.chat.is_none() && target.kind == TargetKind::Calls {
             let message = "function calling needs a chat template, and the model has none; use its instruction-tuned version";
             return Err(DetectError::Other(message.to_owned()));
@@ -229,6 +207,50 @@ impl Inspection {
             is_small_model: model.config.is_small(),
         })
     }
+}
+
+/// Returns the target if the flags, the layout or a sample of rows determine it.
+fn known_target(
+    found: &Located,
+    prompt_format: &PromptFormat,
+) -> Result<Option<Target>, DetectError> {
+    let columns = &found.columns;
+    if columns.needs_rl {
+        return Ok(columns.target.clone());
+    }
+    if let Some(task) = found.request.task {
+        return Ok(TargetKind::from_task(task).map(|kind| Target::new(kind, "")));
+    }
+    if columns.target.is_some() {
+        return Ok(columns.target.clone());
+    }
+
+    let format = row_format(found, prompt_format, TaskName::Answer)?;
+    kind::from_sample(&found.source, columns, &format)
+}
+
+fn short_answer_target(survey: &Survey, subject: Option<&str>) -> Target {
+    if survey.read.has_choices {
+        return Target::for_short_answers(TargetKind::Choice);
+    }
+
+    let examples = survey.read.examples.iter();
+    let references: Vec<_> = examples
+        .map(|example| (&*example.prompt, &example.answer))
+        .collect();
+    let kind = TargetKind::from_short_answers(&references, subject.is_none());
+    Target::for_short_answers(kind)
+}
+
+fn row_format(
+    found: &Located,
+    prompt_format: &PromptFormat,
+    task: TaskName,
+) -> Result<RowFormat, DetectError> {
+    Ok(RowFormat {
+        is_chat: *prompt_format != PromptFormat::Rendered,
+        ..examples::format(&found.request, &found.columns, task)?
+    })
 }
 
 fn prompt_format(found: &Located, model: &TextModel) -> PromptFormat {

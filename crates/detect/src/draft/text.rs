@@ -168,9 +168,9 @@ impl Draft {
             ),
         };
         let mut more = String::new();
-        let ramp_steps = schedule.warmup_steps;
-        if ramp_steps > 0 {
-            more += &format!("# Steps of learning-rate warm-up.\nramp_steps = {ramp_steps}\n");
+        let warmup_steps = schedule.warmup_steps;
+        if warmup_steps > 0 {
+            more += &format!("# Steps of learning-rate warm-up.\nwarmup_steps = {warmup_steps}\n");
         }
         if self.all_turns {
             more += "# Every assistant message of a conversation is trained on, not only the last.\nall_turns = true\n";

@@ -360,15 +360,14 @@ fn type_of_lists(items: &[&str], rows: usize, name: &Name) -> ValueType {
 
 fn type_of_cells(cells: &[&str]) -> ValueType {
     let different = distinct(cells);
-    let is_flag =
-        |cell: &&str| ["0", "1", "0.0", "1.0", "true", "false"].contains(&&*cell.to_lowercase());
-    if different.iter().all(is_flag) {
+    if different.iter().all(|cell| is_flag(cell)) {
         return ValueType::Flag;
     }
     let words = mean_words(cells.iter().copied());
     if different.len() == 1 && cells.len() > 1 && words <= LABEL_WORDS {
         return ValueType::Constant;
     }
+
     let numbers: Vec<f64> = cells.iter().filter_map(|cell| cell.parse().ok()).collect();
     if 20 * numbers.len() >= 19 * cells.len() {
         return type_of_numbers(&numbers, different.len());
@@ -376,28 +375,41 @@ fn type_of_cells(cells: &[&str]) -> ValueType {
     if mostly(cells, |cell| is_date(cell)) {
         return ValueType::Date;
     }
-    let labels: Vec<&str> = cells.iter().flat_map(|cell| split_labels(cell)).collect();
-    let recur = |texts: &[&str]| looks::recur(distinct(texts).len(), texts.len());
-    let label_words = mean_words(labels.iter().copied());
+
     // Long texts recur too, as a question does that has many answers, but there are many of them.
     let are_few = different.len() <= MAX_LABELS && words <= LABEL_WORDS && recur(cells);
-    let are_sentences = mostly(cells, |cell| cell.ends_with(['.', '!', '?', ']', ')']));
-    if are_few || recur(&labels) && label_words < TEXT_WORDS && !are_sentences {
+    if are_few || are_label_lists(cells) {
         return ValueType::Label;
     }
-    let is_key = |cell: &&str| {
-        let is_word = cell.is_ascii() && !cell.contains([' ', '(', '=', '?']);
-        is_address(cell)
-            || is_word && (cell.len() > 25 || cell.contains(|c: char| c.is_ascii_digit()))
-    };
+
     let bytes = cells.iter().map(|cell| cell.len()).sum::<usize>() / cells.len().max(1);
-    if mostly(cells, is_key) {
+    if mostly(cells, |cell| is_key(cell)) {
         ValueType::Id
     } else if words >= TEXT_WORDS || bytes > 30 {
         ValueType::Text
     } else {
         ValueType::Phrase
     }
+}
+
+fn is_flag(cell: &str) -> bool {
+    ["0", "1", "0.0", "1.0", "true", "false"].contains(&&*cell.to_lowercase())
+}
+
+fn is_key(cell: &str) -> bool {
+    let is_word = cell.is_ascii() && !cell.contains([' ', '(', '=', '?']);
+    is_address(cell) || is_word && (cell.len() > 25 || cell.contains(|c: char| c.is_ascii_digit()))
+}
+
+fn recur(texts: &[&str]) -> bool {
+    looks::recur(distinct(texts).len(), texts.len())
+}
+
+/// Whether each cell lists some short labels, which other cells have too.
+fn are_label_lists(cells: &[&str]) -> bool {
+    let labels: Vec<&str> = cells.iter().flat_map(|cell| split_labels(cell)).collect();
+    let are_sentences = mostly(cells, |cell| cell.ends_with(['.', '!', '?', ']', ')']));
+    recur(&labels) && mean_words(labels.iter().copied()) < TEXT_WORDS && !are_sentences
 }
 
 fn type_of_numbers(numbers: &[f64], different: usize) -> ValueType {

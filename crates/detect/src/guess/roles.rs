@@ -32,34 +32,66 @@ pub(crate) struct Roles<'a> {
 
 /// Returns the best input with its target, or `None` if no column can be an input.
 pub(crate) fn choose<'a>(columns: &'a [Column], given: Given<'_>) -> Option<Roles<'a>> {
-    let is_free = |column: &&Column| !given.targets.contains(&column.path);
-    let score = |column: &'a Column| match given.input {
-        Some(path) => (path == column.path).then_some((0.0, column)),
-        None => Some((input_score(column, columns)?, column)),
-    };
-    let mut inputs: Vec<(f64, &Column)> =
-        columns.iter().filter(is_free).filter_map(score).collect();
-    inputs.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let mut inputs = ranked_inputs(columns, given);
     inputs.truncate(if given.targets.is_empty() {
         TRIED_INPUTS
     } else {
         1
     });
-    let pairs = inputs.into_iter().map(|(score, input)| {
-        let candidates = targets::candidates(input, columns);
-        let best = candidates.first().map_or(0.0, |best| best.score);
-        (score + best, input, candidates)
-    });
-    let (_, input, candidates) = pairs.rev().max_by(|a, b| a.0.total_cmp(&b.0))?;
-    let is_clear = |best: &&Candidate<'_>| best.score >= MIN_TARGET_SCORE || candidates.len() == 1;
-    let best = candidates.first().filter(is_clear);
-    Some(Roles {
-        input,
-        targets: best.map(|best| best.columns.clone()).unwrap_or_default(),
-        rivals: best
-            .map(|best| rivals(best, &candidates))
-            .unwrap_or_default(),
-    })
+    for input in &mut inputs {
+        input.candidates = targets::candidates(input.column, columns);
+        input.score += input.candidates.first().map_or(0.0, |best| best.score);
+    }
+    // `max_by` returns the last of equal scores, and a tie should go to the better input.
+    let input = inputs
+        .into_iter()
+        .rev()
+        .max_by(|a, b| a.score.total_cmp(&b.score))?;
+
+    let mut roles = Roles {
+        input: input.column,
+        targets: Vec::new(),
+        rivals: Vec::new(),
+    };
+    if let Some(best) = input.candidates.first()
+        && (best.score >= MIN_TARGET_SCORE || input.candidates.len() == 1)
+    {
+        roles.targets = best.columns.clone();
+        roles.rivals = rivals(best, &input.candidates);
+    }
+    Some(roles)
+}
+
+/// A column that may be the input, with the targets that would suit it.
+struct ScoredInput<'a> {
+    column: &'a Column,
+    score: f64,
+    candidates: Vec<Candidate<'a>>,
+}
+
+/// Returns the possible inputs, the best first and still without targets.
+fn ranked_inputs<'a>(columns: &'a [Column], given: Given<'_>) -> Vec<ScoredInput<'a>> {
+    let mut inputs = Vec::new();
+    for column in columns {
+        if given.targets.contains(&column.path) {
+            continue;
+        }
+        let score = match given.input {
+            Some(path) if path == column.path => Some(0.0),
+            Some(_) => None,
+            None => input_score(column, columns),
+        };
+        if let Some(score) = score {
+            inputs.push(ScoredInput {
+                column,
+                score,
+                candidates: Vec::new(),
+            });
+        }
+    }
+
+    inputs.sort_by(|a, b| b.score.total_cmp(&a.score));
+    inputs
 }
 
 fn rivals<'a>(best: &Candidate<'a>, candidates: &[Candidate<'a>]) -> Vec<&'a Column> {

@@ -23,58 +23,68 @@ const KEYWORDS: &[&str] = &[
 ];
 
 pub(super) fn labels(name: &str, sample: &[RawTarget]) -> Option<Target> {
-    let rows: Vec<Vec<String>> = sample
-        .iter()
-        .map(|raw| read_labels(&raw.value))
-        .collect::<Option<_>>()?;
+    let mut rows = Vec::new();
+    for raw in sample {
+        rows.push(read_labels(&raw.value)?);
+    }
     let all: Vec<&String> = rows.iter().flatten().collect();
-    let distinct: BTreeSet<&String> = all.iter().copied().collect();
-    if !most_of(&all, |label| {
+    let are_short = most_of(&all, |label| {
         label.split_whitespace().count() <= MAX_LABEL_WORDS
-    }) {
-        return None;
-    }
+    });
     // The parts of a sentence are no labels, even if they recur.
-    let is_sentence = |raw: &RawTarget| {
-        raw.value
-            .as_str()
-            .is_some_and(|text| text.trim_end().ends_with(['.', '!', '?']))
-    };
-    if most_of(sample, is_sentence) {
+    if !are_short || most_of(sample, is_sentence) {
         return None;
     }
+
+    let distinct: BTreeSet<&String> = all.iter().copied().collect();
     let is_keywords = is_named(name, KEYWORDS);
-    let recur = looks::recur(distinct.len(), all.len());
-    let several: Vec<&Vec<String>> = rows.iter().filter(|row| row.len() > 1).collect();
     let are_cells = sample
         .iter()
         .all(|raw| !raw.value.is_array() && !raw.value.is_object());
-    // A list under the name `answers` holds alternatives. In a cell, the comma may belong to a
-    // number or to a label such as "Card, lost", whose parts never occur in other combinations.
     let are_separate = if are_cells {
-        let cells: BTreeSet<&Vec<String>> = rows.iter().filter(|row| !row.is_empty()).collect();
-        let are_numbers = all.iter().all(|label| label.parse::<f64>().is_ok());
-        let is_alone = |label: &String| rows.iter().any(|row| row.len() == 1 && row[0] == *label);
-        let recombine =
-            distinct.len() < cells.len() || several.iter().any(|row| row.iter().all(is_alone));
-        is_keywords || (recombine && (!are_numbers || several.iter().any(|row| row.len() > 2)))
+        is_keywords || commas_separate_labels(&rows, &distinct)
     } else {
+        // A list under the name `answers` holds alternatives.
         !is_named(name, &["answer", "answers", "aliases"])
     };
-    if !several.is_empty() && are_separate && (recur || is_keywords) {
+
+    let recur = looks::recur(distinct.len(), all.len());
+    let several = rows.iter().filter(|row| row.len() > 1).count();
+    if several > 0 && are_separate && (recur || is_keywords) {
         let reason = format!(
-            "{} of {} sampled rows have several labels",
-            several.len(),
+            "{several} of {} sampled rows have several labels",
             rows.len()
         );
         return Some(Target::new(TargetKind::Labels, &reason));
     }
-    (recur && has_row_per_label(sample)).then(|| {
-        Target::new(
-            TargetKind::Labels,
-            "many inputs have several rows, each with another label",
-        )
-    })
+    if recur && has_row_per_label(sample) {
+        let reason = "many inputs have several rows, each with another label";
+        return Some(Target::new(TargetKind::Labels, reason));
+    }
+    None
+}
+
+fn is_sentence(raw: &RawTarget) -> bool {
+    let text = raw.value.as_str().unwrap_or_default();
+    text.trim_end().ends_with(['.', '!', '?'])
+}
+
+/// In a cell, a comma may belong to a number, or to a label such as "Card, lost", whose parts never
+/// occur in other combinations.
+fn commas_separate_labels(rows: &[Vec<String>], distinct: &BTreeSet<&String>) -> bool {
+    let are_numbers = distinct.iter().all(|label| label.parse::<f64>().is_ok());
+    if are_numbers && rows.iter().all(|row| row.len() <= 2) {
+        return false;
+    }
+
+    let combinations: BTreeSet<&Vec<String>> = rows.iter().filter(|row| !row.is_empty()).collect();
+    if distinct.len() < combinations.len() {
+        return true;
+    }
+
+    let alone: BTreeSet<&String> = rows.iter().filter(|row| row.len() == 1).flatten().collect();
+    rows.iter()
+        .any(|row| row.len() > 1 && row.iter().all(|label| alone.contains(label)))
 }
 
 /// Whether the same input has different labels in many rows.

@@ -28,33 +28,24 @@ const SCALES: [&str; 17] = [
 const MAX_CLASSES: usize = 11;
 
 pub(super) fn score(name: &str, sample: &[RawTarget]) -> Option<Target> {
-    let number = |raw: &RawTarget| parse_score(raw.texts.first()?);
-    // The result of a calculation, or an amount that stands in the text, has to be exact.
-    let is_in_input = |raw: &RawTarget| {
-        raw.texts.first().is_some_and(|text| {
-            raw.input
-                .replace(',', ".")
-                .contains(&text.replace(',', "."))
-        })
-    };
     // Under any other name, fractions are scores if there was nothing to calculate them from.
-    let is_rating = |raw: &&RawTarget| {
-        number(raw).is_some_and(|value| value.fract() != 0.0)
-            && !raw.input.contains(|c: char| c.is_numeric())
-    };
-    let are_ratings = !is_named(name, &["answer", "solution", "result"])
-        && 2 * sample.iter().filter(is_rating).count() > sample.len();
-    if !is_named(name, &SCALES) && !are_ratings
-        || !most_of(sample, |raw| number(raw).is_some())
-        || most_of(sample, is_in_input)
-    {
+    let ratings = sample.iter().filter(|raw| is_rating(raw)).count();
+    let are_ratings =
+        !is_named(name, &["answer", "solution", "result"]) && 2 * ratings > sample.len();
+    if !is_named(name, &SCALES) && !are_ratings {
         return None;
     }
+    // The result of a calculation, or an amount that occurs in the text, has to be exact.
+    if !most_of(sample, |raw| number(raw).is_some()) || most_of(sample, is_in_input) {
+        return None;
+    }
+
     // In a column that also has `4,7,27`, the cell `4,27` is two class ids.
     let mut texts = sample.iter().flat_map(|raw| &raw.texts);
     if texts.any(|text| text.matches(',').count() > 1) {
         return None;
     }
+
     let mut values: Vec<f64> = sample.iter().filter_map(number).collect();
     values.sort_by(f64::total_cmp);
     values.dedup();
@@ -62,5 +53,28 @@ pub(super) fn score(name: &str, sample: &[RawTarget]) -> Option<Target> {
     // Many integers under the name `label` are class ids.
     let is_scale =
         has_fractions || (values.len() > MAX_CLASSES && !is_named(name, &["label", "column"]));
-    is_scale.then(|| Target::new(TargetKind::Score, "the answers are numbers on a scale"))
+    if !is_scale {
+        return None;
+    }
+    Some(Target::new(
+        TargetKind::Score,
+        "the answers are numbers on a scale",
+    ))
+}
+
+fn number(raw: &RawTarget) -> Option<f64> {
+    parse_score(raw.texts.first()?)
+}
+
+fn is_rating(raw: &RawTarget) -> bool {
+    number(raw).is_some_and(|value| value.fract() != 0.0) && !raw.input.contains(char::is_numeric)
+}
+
+fn is_in_input(raw: &RawTarget) -> bool {
+    let Some(text) = raw.texts.first() else {
+        return false;
+    };
+    raw.input
+        .replace(',', ".")
+        .contains(&text.replace(',', "."))
 }

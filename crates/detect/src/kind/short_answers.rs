@@ -24,14 +24,15 @@ impl TargetKind {
     /// or a choices field. `asks` is true if the inputs are actual questions, and false if they are
     /// documents to classify or extract from.
     pub fn from_short_answers(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
-        let has_calls = |(_, reference): &(&str, &ReferenceAnswer)| {
-            reference_function_names(reference.text()).is_some()
-        };
         // A single answer with a tool call marks the dataset as function calling, because the other
         // examples may be requests that need no call.
-        if examples.iter().any(has_calls) {
+        if examples
+            .iter()
+            .any(|(_, reference)| reference_function_names(reference.text()).is_some())
+        {
             return Self::Calls;
         }
+
         let kinds: Vec<&ReferenceAnswerKind> = examples
             .par_iter()
             .map(|(_, reference)| reference.kind())
@@ -43,9 +44,11 @@ impl TargetKind {
         if are_letters && mostly(examples, |(question, _)| shows_choices(question)) {
             return Self::Choice;
         }
+
         let labels = labels(examples, asks);
-        let are_few = |labels: &Vec<String>| labels.len() <= MAX_LABELS;
-        if let Some(labels) = labels.as_ref().filter(|labels| are_few(labels)) {
+        if let Some(labels) = &labels
+            && labels.len() <= MAX_LABELS
+        {
             return Self::Label(labels.clone());
         }
         if mostly(examples, |(question, reference)| {
@@ -56,22 +59,27 @@ impl TargetKind {
         if let Some(labels) = labels {
             return Self::Label(labels);
         }
-        let is_text = |kind: &&ReferenceAnswerKind| {
-            matches!(
-                kind,
-                ReferenceAnswerKind::Text | ReferenceAnswerKind::Unparsable(_)
-            )
-        };
-        let is_number = |kind: &&ReferenceAnswerKind| **kind == ReferenceAnswerKind::Number;
-        if kinds.iter().all(is_number) {
+        Self::from_open_answers(examples, &kinds)
+    }
+
+    /// Tells numbers, words and formulas apart. `kinds` has the kind of each example's answer.
+    fn from_open_answers(
+        examples: &[(&str, &ReferenceAnswer)],
+        kinds: &[&ReferenceAnswerKind],
+    ) -> Self {
+        if kinds
+            .iter()
+            .all(|kind| **kind == ReferenceAnswerKind::Number)
+        {
             return Self::Number;
         }
-        if mostly(&kinds, is_number) {
+        if mostly(kinds, |kind| **kind == ReferenceAnswerKind::Number) {
             return Self::MostlyNumber;
         }
-        if mostly(&kinds, is_text) {
+        if mostly(kinds, |kind| is_text(kind)) {
             return Self::Words;
         }
+
         // Answers that contain words are treated as free text even if they parse as mathematical
         // expressions, as some SQL queries do.
         if mostly(examples, |(_, reference)| has_word(reference.text())) {
@@ -79,6 +87,13 @@ impl TargetKind {
         }
         Self::Formula
     }
+}
+
+fn is_text(kind: &ReferenceAnswerKind) -> bool {
+    matches!(
+        kind,
+        ReferenceAnswerKind::Text | ReferenceAnswerKind::Unparsable(_)
+    )
 }
 
 /// Returns whether the text contains a word that is longer than a mathematical function name and

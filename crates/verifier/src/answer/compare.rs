@@ -39,61 +39,86 @@ pub(super) fn same(
     if !reference.key.is_empty() && reference.key == answer.key {
         return Ok(true);
     }
+
     let listed = reference.written.contains(',') || reference.written.contains(" and ");
     let ordered =
         listed && question.is_some_and(|queried| rules::ORDERING_REQUEST.is_match(queried));
-    let sequence = ordered.then(|| ParsedAnswer {
-        tree: reference.tree.as_ref().map(point),
-        others: reference.others.iter().map(point).collect(),
-        ..reference.clone()
-    });
+    let sequence = ordered.then(|| as_sequence(reference));
     let reference = sequence.as_ref().unwrap_or(reference);
     if reference.is_laid_out() {
         return Ok(same_parts(&reference.written, &answer.written));
     }
+
     if let (Some(ours), Some(theirs)) = (reference.letter, answer.letter) {
         return Ok(ours == theirs && fits_initial(reference, ours, answer, question));
     }
     // In a multiple-choice question, one answer may be just the letter (`B`) while the other is the
     // text of that choice (`12`).
     if let Some(letter) = bare_letter(reference).or(bare_letter(answer)) {
-        return match choice_text(letter, question).map(|text| ParsedAnswer::read(text, false, fuel))
-        {
-            Some(choice) if bare_letter(reference).is_some() => same(&choice, answer, None, fuel),
-            Some(choice) => same(reference, &choice, None, fuel),
-            None => Ok(false),
+        let Some(text) = choice_text(letter, question) else {
+            return Ok(false);
         };
+        let choice = ParsedAnswer::read(text, false, fuel);
+        if bare_letter(reference).is_some() {
+            return same(&choice, answer, None, fuel);
+        }
+        return same(reference, &choice, None, fuel);
     }
+
     if reference.truth.is_some() {
         return Ok(reference.truth == answer.truth);
     }
     if let Some(date) = &reference.date {
         return Ok(answer.date.as_ref().is_some_and(|other| date.is(other)));
     }
-    // A bare number such as `9` may also be a time of day.
-    let hour = || Clock::read(&format!("{}:00", answer.text));
     if let Some(ours) = reference.clock
-        && let Some(theirs) = answer.clock.or_else(hour)
+        && let Some(theirs) = time_of_day(answer)
     {
         return Ok(ours.is(theirs));
     }
+
     let (Some(ours), Some(theirs)) = (&reference.tree, &answer.tree) else {
         return Ok(reference.tree.is_none() && same_words(reference, answer, ordered));
     };
-    let mut settled = calculation_result(theirs, matches!(ours, Expr::Decimal(_)));
-    // The answer `4x + 2x = 6x` means `6x`.
-    if let Expr::Relation { sides, operators } = settled
-        && !matches!(ours, Expr::Relation { .. })
-        && let [first, .., last] = &**sides
-        && operators.iter().all(|sign| *sign == Relation::Equal)
-        && equal(first, last, COMPARISON, fuel)?
-    {
-        settled = last;
-    }
+    let settled = final_expression(ours, theirs, fuel)?;
     if is_plain(ours) && is_work(settled, answer, question) {
         return Ok(false);
     }
     same_value(reference, ours, answer, settled, fuel)
+}
+
+/// Returns a listed reference answer whose items must come in their order.
+fn as_sequence(reference: &ParsedAnswer) -> ParsedAnswer {
+    ParsedAnswer {
+        tree: reference.tree.as_ref().map(point),
+        others: reference.others.iter().map(point).collect(),
+        ..reference.clone()
+    }
+}
+
+/// A bare number such as `9` may also be a time of day.
+fn time_of_day(answer: &ParsedAnswer) -> Option<Clock> {
+    answer
+        .clock
+        .or_else(|| Clock::read(&format!("{}:00", answer.text)))
+}
+
+/// Returns the result of an answer that shows its work: `4x + 2x = 6x` means `6x`.
+fn final_expression<'a>(
+    reference: &Expr,
+    answer: &'a Expr,
+    fuel: &mut Fuel,
+) -> Result<&'a Expr, CompareError> {
+    let result = calculation_result(answer, matches!(reference, Expr::Decimal(_)));
+    if let Expr::Relation { sides, operators } = result
+        && !matches!(reference, Expr::Relation { .. })
+        && let [first, .., last] = &**sides
+        && operators.iter().all(|sign| *sign == Relation::Equal)
+        && equal(first, last, COMPARISON, fuel)?
+    {
+        return Ok(last);
+    }
+    Ok(result)
 }
 
 /// Returns the multiple-choice letter if the answer consists of nothing but that letter, such as

@@ -57,47 +57,79 @@ pub(super) fn without_asides<'t>(text: &'t str, reference: &ParsedAnswer) -> Cow
 impl AnswerExtractor<'_> {
     /// Extracts the last formula or number of a text.
     pub(super) fn last_number(&mut self, text: &str) -> Option<ParsedAnswer> {
-        let written = |text: &&str| {
-            text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
-                && text.contains(char::is_alphanumeric)
-        };
         let text = captured(&ANSWER_BEFORE_EXPLANATION, text).unwrap_or(text);
-        let line = text.lines().rev().map(without_number).find(written)?;
+        let line = text
+            .lines()
+            .rev()
+            .map(without_number)
+            .find(|line| has_mathematics(line))?;
         let line = text::plain(text::tail(line, LONGEST));
-        let queried = self.question.map(text::key).unwrap_or_default();
-        let copied =
-            |part: &str| text::words(part, false).len() > 3 && queried.contains(&text::key(part));
-        let parts = SENTENCE_END.split(&line).filter(written);
-        let line = parts.filter(|part| !copied(part)).last()?;
-        let line = &numerals::in_digits(&without_asides(line, self.reference));
-        let reason = JUSTIFICATION_AFTER_NUMBER
-            .captures(line)
-            .and_then(|found| found.get(1));
-        let reason = reason.filter(|reason| !CONCLUSION_IN_CAUSAL_CLAUSE.is_match(reason.as_str()));
-        let line = line.get(..reason.map_or(line.len(), |reason| reason.start()))?;
+        let sentence = last_own_sentence(&line, self.question)?;
+        let sentence = without_asides(sentence, self.reference);
+        let sentence = numerals::in_digits(&sentence);
+
         // A list bullet is not a minus sign.
-        let line = line.trim_start().trim_start_matches("- ");
-        if let Some(result) = calculated(line, self.reference) {
+        let statement = without_justification(&sentence)
+            .trim_start()
+            .trim_start_matches("- ");
+        if let Some(result) = calculated(statement, self.reference) {
             return Some(ParsedAnswer::read(result, true, self.fuel));
         }
-        let count = |clause: &str| NUMBER_WITH_SEPARATORS.find_iter(clause).count();
-        let line = captured(&MAIN_CLAUSE_AFTER_CAUSE, line).unwrap_or(line);
-        let single = self.reference.clock.is_some() || self.reference.is_plain_number();
-        let line = match self.question {
-            Some(question) if single => answering_clause(line, question, count),
-            _ => line,
-        };
-        let start = last_formula(line, self.question)?;
+
+        let mut clause = captured(&MAIN_CLAUSE_AFTER_CAUSE, statement).unwrap_or(statement);
+        let is_single_value = self.reference.clock.is_some() || self.reference.is_plain_number();
+        if is_single_value && let Some(question) = self.question {
+            clause = answering_clause(clause, question, count_numbers);
+        }
+
+        let mut start = last_formula(clause, self.question)?;
         // `1 hour and 30 minutes` is a single answer.
-        let parts = LEADING_QUANTITY_PARTS
-            .find(line.get(..start)?)
-            .map(|parts| parts.start());
-        let is_one = |start: &usize| line.get(*start..).and_then(compound).is_some();
-        let start = parts.filter(is_one).unwrap_or(start);
-        let rest = line.get(start..)?;
+        if let Some(parts) = LEADING_QUANTITY_PARTS.find(clause.get(..start)?)
+            && compound(clause.get(parts.start()..)?).is_some()
+        {
+            start = parts.start();
+        }
+        let rest = clause.get(start..)?;
         let answer = until_end(rest, formula::length(rest, true));
         Some(ParsedAnswer::read(answer, true, self.fuel))
     }
+}
+
+fn has_mathematics(text: &str) -> bool {
+    text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
+        && text.contains(char::is_alphanumeric)
+}
+
+fn count_numbers(clause: &str) -> usize {
+    NUMBER_WITH_SEPARATORS.find_iter(clause).count()
+}
+
+/// Returns the last sentence with mathematics that isn't copied from the question.
+fn last_own_sentence<'t>(line: &'t str, question: Option<&str>) -> Option<&'t str> {
+    let question = question.map(text::key).unwrap_or_default();
+    let mut last = None;
+    for sentence in SENTENCE_END.split(line) {
+        if !has_mathematics(sentence) {
+            continue;
+        }
+        let is_copied =
+            text::words(sentence, false).len() > 3 && question.contains(&text::key(sentence));
+        if !is_copied {
+            last = Some(sentence);
+        }
+    }
+    last
+}
+
+/// Removes the reason that follows a number, unless the reason has the conclusion.
+fn without_justification(sentence: &str) -> &str {
+    if let Some(found) = JUSTIFICATION_AFTER_NUMBER.captures(sentence)
+        && let Some(reason) = found.get(1)
+        && !CONCLUSION_IN_CAUSAL_CLAUSE.is_match(reason.as_str())
+    {
+        return sentence.split_at(reason.start()).0;
+    }
+    sentence
 }
 
 /// Returns the result of the calculation in a line, such as 20 % for `90 minutes / 450 minutes *

@@ -151,7 +151,7 @@ impl AnswerExtractor<'_> {
         if is_label && let Some(labels) = Labels::from_question(question, &reference.text) {
             let stated = clauses
                 .iter()
-                .filter_map(|one| SENTENCE_END.split(one).next());
+                .filter_map(|part| SENTENCE_END.split(part).next());
             let chosen = stated
                 .chain([rest])
                 .find_map(|stated| labels.chosen(stated));
@@ -173,7 +173,11 @@ impl AnswerExtractor<'_> {
         let corrected = RETRACTION_WORD.find(newest);
         corrected
             .and_then(|found| self.last_answer(newest.get(found.end()..)?))
-            .or_else(|| clauses.iter().find_map(|one| self.answer_in_clause(one)))
+            .or_else(|| {
+                clauses
+                    .iter()
+                    .find_map(|clause| self.answer_in_clause(clause))
+            })
             .or_else(|| self.last_answer(newest))
     }
 

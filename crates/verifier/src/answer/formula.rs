@@ -114,46 +114,63 @@ pub(super) fn environment(text: &str) -> Option<usize> {
 
 /// Decides from the context whether letters outside braces are part of a mathematical expression.
 fn is_part_of_formula(word: &str, before: &str, after: &str, prose: bool) -> bool {
-    let spaced = before.ends_with(char::is_whitespace);
-    let last = before.trim_end().chars().next_back();
-    // The point in `.5` is not a full stop.
-    let remainder = after.trim_start();
-    let decimal = remainder.trim_start_matches('.').chars().next();
-    let digit = decimal.filter(char::is_ascii_digit);
-    let next = digit.or(remainder.chars().next());
-    let operator = |c: Option<char>| c.is_some_and(|c| "+-*/=^_<>≤≥≈·×÷|([,&".contains(c));
-    // In `is -50`, the minus is the number's sign and not a subtraction.
-    let signed = LEADING_MINUS_SIGN.is_match(after);
-    let closes = next.is_none_or(|c| "+-*/=^_<>≤≥≈·×÷|)],&.;$\\'".contains(c));
-    let starts = |c: char| c.is_ascii_digit() || "-$\\([√±".contains(c);
+    let is_first = before.trim().is_empty();
     match word.to_lowercase().as_str() {
-        "and" | "or" => {
-            let names_variable = LEADING_VARIABLE.is_match(remainder);
-            !before.trim().is_empty() && (remainder.starts_with(starts) || names_variable)
-        }
-        "percent" | "percentage" | "degrees" | "degree" => last.is_some(),
+        "and" | "or" => !is_first && starts_with_operand(after.trim_start()),
+        "percent" | "percentage" | "degrees" | "degree" => !is_first,
         "pi" | "sqrt" | "infinity" | "mod" | "theta" | "alpha" | "beta" => true,
-        _ if is_function(word) => {
-            let variable = remainder.strip_prefix(|c| matches!(c, 'b'..='z'));
-            let has_variable = variable.is_some_and(|rest| !rest.starts_with(char::is_alphabetic));
-            next.is_some_and(|c| c.is_ascii_digit() || "({\\^_|".contains(c)) || has_variable
-        }
-        _ if word.len() == 1 => {
-            let attached = !spaced && last.is_some();
-            let called = after.starts_with('(');
-            !prose || attached || called || (closes && !before.ends_with("  "))
-        }
-        // Short runs of lowercase letters are products of variables in `2xy` and `= abc`. The
-        // letters in `5 km`, `42cookies` and `AB` are not.
-        _ if word.len() <= 3 && word.bytes().all(|b| b.is_ascii_lowercase()) => {
-            let factors = !spaced && last.is_some();
-            let product = word.as_bytes().is_sorted() || factors && word.len() == 2;
-            let ends = !signed && next.is_none_or(|c| "+-*/=^_)]},.·".contains(c));
-            product
-                && ends
-                && (factors || operator(last) || last.is_none())
-                && Unit::read(word).is_none()
-        }
-        _ => false,
+        _ if is_function(word) => starts_with_argument(after.trim_start()),
+        _ if word.len() == 1 => !prose || is_variable_in_prose(before, after),
+        _ => is_product_of_variables(word, before, after),
+    }
+}
+
+fn starts_with_operand(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit() || "-$\\([√±".contains(c))
+        || LEADING_VARIABLE.is_match(text)
+}
+
+fn starts_with_argument(text: &str) -> bool {
+    if let Some(rest) = text.strip_prefix(|c| matches!(c, 'b'..='z')) {
+        return !rest.starts_with(char::is_alphabetic);
+    }
+    next_character(text).is_some_and(|c| c.is_ascii_digit() || "({\\^_|".contains(c))
+}
+
+fn is_variable_in_prose(before: &str, after: &str) -> bool {
+    if is_attached_to(before) || after.starts_with('(') {
+        return true;
+    }
+    let closes = next_character(after).is_none_or(|c| "+-*/=^_<>≤≥≈·×÷|)],&.;$\\'".contains(c));
+    closes && !before.ends_with("  ")
+}
+
+/// Short runs of lowercase letters are products of variables in `2xy` and `= abc`. The letters in
+/// `5 km`, `42cookies` and `AB` are not.
+fn is_product_of_variables(word: &str, before: &str, after: &str) -> bool {
+    if word.len() > 3 || !word.bytes().all(|byte| byte.is_ascii_lowercase()) {
+        return false;
+    }
+
+    let has_factor = is_attached_to(before);
+    let is_product = word.as_bytes().is_sorted() || has_factor && word.len() == 2;
+    let previous = before.trim_end().chars().next_back();
+    let starts = has_factor || previous.is_none_or(|c| "+-*/=^_<>≤≥≈·×÷|([,&".contains(c));
+    // In `is -50`, the minus is the number's sign and not a subtraction.
+    let ends = !LEADING_MINUS_SIGN.is_match(after)
+        && next_character(after).is_none_or(|c| "+-*/=^_)]},.·".contains(c));
+    is_product && starts && ends && Unit::read(word).is_none()
+}
+
+fn is_attached_to(before: &str) -> bool {
+    !before.is_empty() && !before.ends_with(char::is_whitespace)
+}
+
+/// Skips whitespace, and the point in `.5`, which is not a full stop.
+fn next_character(text: &str) -> Option<char> {
+    let text = text.trim_start();
+    match text.trim_start_matches('.').chars().next() {
+        Some(digit) if digit.is_ascii_digit() => Some(digit),
+        _ => text.chars().next(),
     }
 }

@@ -259,44 +259,68 @@ pub(super) fn answering_clause<'t>(
 ) -> &'t str {
     let clauses = rules::CLAUSE_BOUNDARY.split(sentence);
     let clauses: Vec<&str> = clauses.filter(|clause| values(clause) > 0).collect();
-    let queried = rules::REQUESTED_QUANTITY.captures_iter(question).last();
-    let queried = queried.and_then(|queried| Some(queried.get(1).or(queried.get(2))?.as_str()));
-    let (Some(queried), [_, .., last]) = (queried, &*clauses) else {
+    let [_, .., last] = clauses[..] else {
         return sentence;
     };
+    let Some(queried) = queried_words(question, last) else {
+        return sentence;
+    };
+
+    let best = clauses
+        .into_iter()
+        .max_by_key(|clause| shared_topics(clause, &queried))
+        .unwrap_or(last);
+    if shared_topics(best, &queried) == 0 || values(best) != 1 || values(last) != 1 {
+        return sentence;
+    }
+
+    let last_has_topic = text::words(last, false)
+        .iter()
+        .any(|word| !rules::STOP_WORD.is_match(word) && values(word) == 0);
+    if !last_has_topic || concludes_from(last, best, question) {
+        return sentence;
+    }
+    best
+}
+
+/// Returns the words with which a question names the quantity that it asks for.
+fn queried_words(question: &str, last_clause: &str) -> Option<Vec<String>> {
+    let found = rules::REQUESTED_QUANTITY.captures_iter(question).last()?;
+    let quantity = found.get(1).or(found.get(2))?.as_str();
+    let mut words: Vec<&str> = quantity.split_whitespace().collect();
+
     // `Nora had 16 marbles and kept 11` has only one subject, so names can't distinguish its
     // clauses.
-    let has_name = NAME_OR_DETERMINER.is_match(last);
-    let queried = queried.split_whitespace();
-    let queried = queried.filter(|word| has_name || !word.starts_with(char::is_uppercase));
-    let queried = text::words(&queried.collect::<Vec<_>>().join(" "), false);
-    let repeated = |clause: &str| {
-        let words = text::words(clause, false);
-        let is_stated =
-            |queried: &&String| words.iter().any(|word| text::is_same_verb(queried, word));
-        if is_negative(&words) != is_negative(&queried) {
-            return 0;
-        }
-        let topics = queried
-            .iter()
-            .filter(|word| !rules::STOP_WORD.is_match(word));
-        topics.filter(is_stated).count()
-    };
+    if !NAME_OR_DETERMINER.is_match(last_clause) {
+        words.retain(|word| !word.starts_with(char::is_uppercase));
+    }
+    Some(text::words(&words.join(" "), false))
+}
+
+/// Counts the queried words that a clause repeats. None counts if only one side is negated.
+fn shared_topics(clause: &str, queried: &[String]) -> usize {
+    let words = text::words(clause, false);
+    if is_negative(&words) != is_negative(queried) {
+        return 0;
+    }
+
+    let topics = queried
+        .iter()
+        .filter(|word| !rules::STOP_WORD.is_match(word));
+    topics
+        .filter(|topic| words.iter().any(|word| text::is_same_verb(topic, word)))
+        .count()
+}
+
+/// Whether the last clause draws a conclusion from an earlier one.
+fn concludes_from(last: &str, earlier: &str, question: &str) -> bool {
+    if earlier == last || !rules::TOTAL_OR_CONCLUSION_WORD.is_match(last) {
+        return false;
+    }
+
+    // A conclusion may reuse a number from the question: `14 of the 20 are right, so 6 are wrong`.
     let known = number::all(question);
-    let best = clauses.iter().max_by_key(|clause| repeated(clause));
-    let is_topic = |word: &String| !rules::STOP_WORD.is_match(word) && values(word) == 0;
-    let has_topic = text::words(last, false).iter().any(is_topic);
-    let counts = |best: &&&str| {
-        let are_single = values(best) == 1 && values(last) == 1;
-        // A conclusion may reuse a number from the question: `14 of the 20 are right, so 6 are
-        // wrong`.
-        let is_known = |clause: &str| number::are_among(clause, &known);
-        let concludes = *best != last
-            && rules::TOTAL_OR_CONCLUSION_WORD.is_match(last)
-            && (is_known(best) || !is_known(last));
-        are_single && has_topic && !concludes && repeated(best) > 0
-    };
-    best.filter(counts).unwrap_or(&sentence)
+    number::are_among(earlier, &known) || !number::are_among(last, &known)
 }
 
 /// Rewrites a completion in the notation of the question and the reference answer. For example,

@@ -155,6 +155,7 @@ impl ParsedAnswer {
         if variables || self.tree.is_some() {
             return;
         }
+
         let (head, tail) = text.split_at(formula::length(text, prose));
         let is_ordinal = LEADING_ORDINAL_SUFFIX.is_match(tail);
         let tail = tail.trim();
@@ -162,6 +163,7 @@ impl ParsedAnswer {
         let total = compound(text);
         let counts =
             text::has_digit(head) || head.contains(['+', '-', '*', '/', '^', 'π', '√', '∞']);
+
         // The text after the first expression may be more mathematics, or may show that the answer
         // is text, as in `1665 to 1666` and `51,331 (Fall 2016)`.
         let goes_on = !prose
@@ -175,27 +177,43 @@ impl ParsedAnswer {
         if is_ordinal || is_text && !text.contains(['=', '\\', '<', '>']) {
             return;
         }
+
         if let Some((total, unit)) = total {
-            (self.tree, self.unit) = (Some(Expr::Number(total)), Some(unit));
+            self.tree = Some(Expr::Number(total));
+            self.unit = Some(unit);
             return;
         }
+        self.unit = self.read_unit(tail);
+        let is_whole = tail.is_empty() || head.is_empty() || goes_on;
+        let expression = if is_whole { latex } else { head };
+        self.read_trees(expression, head, scale, fuel);
+    }
+
+    /// Reads the unit from `tail`, which follows the expression, or else from a currency sign.
+    fn read_unit(&self, tail: &str) -> Option<Unit> {
         // A pair of dollar signs delimits a LaTeX formula, so the answer has a currency only if the
         // number of currency signs is odd.
         let signs: Vec<&str> = self.written.matches(['$', '€', '£', '¥', '₹']).collect();
-        let is_amount = tail.is_empty() && signs.len() % 2 == 1;
-        let sign = if is_amount { signs.last() } else { None };
+        if tail.is_empty() && signs.len() % 2 == 1 {
+            return Unit::leading(signs.last()?);
+        }
+
         // The "in" of `30 km in 5 days` doesn't mean inches.
-        let words = tail.split(" in ").next().unwrap_or(tail);
-        self.unit = Unit::leading(sign.unwrap_or(&words));
-        let mut read = |text: &str| parse(text, Syntax::Latex, Repairs::DEFAULT, fuel);
-        let is_whole = tail.is_empty() || head.is_empty() || goes_on;
-        let whole = if is_whole { latex } else { head };
-        let commas = whole.contains(',');
-        let listed = commas.then(|| read(&whole.replace(',', ", ")).ok());
-        let english = numerals::in_english(head).and_then(|text| read(&text).ok());
+        Unit::leading(tail.split(" in ").next().unwrap_or(tail))
+    }
+
+    /// Parses an expression, and keeps its other readings. `head` is its first formula as plain text, and
+    /// `scale` is the value of a word such as "million" after that.
+    fn read_trees(&mut self, expression: &str, head: &str, scale: Option<u64>, fuel: &mut Fuel) {
+        let mut listed = None;
+        if expression.contains(',') {
+            listed = parse_latex(&expression.replace(',', ", "), fuel).ok();
+        }
+        let english = numerals::in_english(head).and_then(|text| parse_latex(&text, fuel).ok());
+
         // `2,5` may be a list of two answers, but `1.234,5` and `12'345` are single numbers.
         let certain = !head.contains(',') || head.matches([',', '.', '\'']).count() > 1;
-        self.tree = match (read(whole), scale) {
+        self.tree = match (parse_latex(expression, fuel), scale) {
             _ if certain && english.is_some() => english.clone(),
             (Ok(Expr::Number(value) | Expr::Decimal(value)), Some(scale)) => {
                 Some(Expr::Number(value * BigInt::from(scale)))
@@ -206,9 +224,10 @@ impl ParsedAnswer {
                 None
             }
         };
-        let others = [listed.flatten(), english].into_iter().flatten();
-        let differs = |other: &Expr| Some(other) != self.tree.as_ref();
-        self.others = others.filter(differs).collect();
+
+        self.others = listed.into_iter().chain(english).collect();
+        self.others
+            .retain(|other| Some(other) != self.tree.as_ref());
     }
 
     /// Prepares the answer for use as a reference answer. Code, and text that only looks like a
@@ -323,6 +342,10 @@ impl ParsedAnswer {
             (None, None) => !self.text.is_empty(),
         }
     }
+}
+
+fn parse_latex(text: &str, fuel: &mut Fuel) -> Result<Expr, ParseError> {
+    parse(text, Syntax::Latex, Repairs::DEFAULT, fuel)
 }
 
 /// Returns whether a plural noun is followed by a verb in the past tense, as in `trains collided`.

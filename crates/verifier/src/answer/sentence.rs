@@ -135,33 +135,58 @@ impl AnswerExtractor<'_> {
             return None;
         }
         if reference.truth.is_some() {
-            let mut stated = parts.iter().rev().map(|part| text::words(part, false));
-            let says = stated
-                .find_map(|words| yes_or_no(&words).or_else(|| repeats(&words, self.question?)))?;
+            let says = last_yes_or_no(parts, self.question)?;
             let stated = if says { "yes" } else { "no" };
             return Some(ParsedAnswer::read(stated, true, self.fuel));
         }
+
         let mut wanted = text::words(&reference.text, reference.signs);
         let several = wanted.len() > 1 || reference.has_choices();
         wanted.retain(|word| !several || word != "and");
         let phrase = wanted.concat();
+        if phrase.is_empty() {
+            return None;
+        }
+
         // If the reference answer is a single punctuation mark, it could occur anywhere by chance,
         // so it only counts if the fragment contains nothing else.
         let is_sign = phrase.chars().count() == 1 && !phrase.contains(char::is_alphanumeric);
-        let says = |part: &&str| {
+        for part in parts {
             let mut words = text::words(part, reference.signs);
             words.retain(|word| !several || word != "and");
-            text::places(&words, &phrase).any(|(before, after)| {
-                let joins = |word: &String| word == "and" || word == "-";
-                counts(before, after)
-                    && (!is_sign || words.len() == 1)
-                    && !before.last().is_some_and(joins)
-                    && !after.first().is_some_and(joins)
-                    && !before.iter().chain(after).any(|word| denies(word))
-            })
-        };
-        (!phrase.is_empty() && parts.iter().any(says)).then(|| reference.clone())
+            if is_sign && words.len() != 1 {
+                continue;
+            }
+            for (before, after) in text::places(&words, &phrase) {
+                if counts(before, after) && !is_joined_or_denied(before, after) {
+                    return Some(reference.clone());
+                }
+            }
+        }
+        None
     }
+}
+
+fn last_yes_or_no(parts: &[&str], question: Option<&str>) -> Option<bool> {
+    for part in parts.iter().rev() {
+        let words = text::words(part, false);
+        if let Some(answer) = yes_or_no(&words) {
+            return Some(answer);
+        }
+        if let Some(question) = question
+            && let Some(answer) = repeats(&words, question)
+        {
+            return Some(answer);
+        }
+    }
+    None
+}
+
+/// Whether the words around a phrase make it part of a longer one, or negate it.
+fn is_joined_or_denied(before: &[String], after: &[String]) -> bool {
+    let mut neighbours = before.last().into_iter().chain(after.first());
+    neighbours.any(|word| word == "and" || word == "-")
+        || before.iter().chain(after).any(|word| denies(word))
 }
 
 /// Interprets a restatement of the question, such as `51 is not a prime number`, as yes or no.

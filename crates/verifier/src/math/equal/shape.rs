@@ -176,41 +176,14 @@ fn choose_signs(expression: &mut Expr, first: bool) {
 /// Normalizes an answer for comparison: expands `±` into two answers, cuts a chain at its first
 /// `≈`, and turns equations joined by "and" or "or" into a set. Returns `None` if nothing changes.
 pub(super) fn prepared(expression: &Expr) -> Option<Expr> {
-    let equations = |items: &[Expr]| items.iter().all(|item| equation(item).is_some());
-    let is_system = |item: &Expr| matches!(item, Expr::And(items) if equations(items));
-    let has_equations = |item: &Expr| equation(item).is_some() || is_system(item);
     match expression {
         Expr::Relation { sides, operators } if operators.contains(&Relation::Approximate) => {
-            let mut all = operators.iter();
-            let at = all.position(|operator| *operator == Relation::Approximate)?;
-            Some(match sides.get(..=at)? {
-                // `x ≈ 11` means 11.
-                [name] if is_name(name) => sides.get(at + 1)?.clone(),
-                [value] => value.clone(),
-                several => Expr::Relation {
-                    sides: several.to_vec(),
-                    operators: operators.get(..at)?.to_vec(),
-                },
-            })
+            without_approximation(sides, operators)
         }
-        Expr::And(items) | Expr::Or(items) if items.iter().all(has_equations) => {
+        Expr::And(items) | Expr::Or(items) if items.iter().all(is_equation_or_system) => {
             Some(Expr::Set(items.clone()))
         }
-        Expr::Set(items) => {
-            let mut changed = false;
-            let mut flat = Vec::with_capacity(items.len() + 1);
-            for item in items {
-                let other = prepared(item);
-                changed |= other.is_some();
-                // Nested sets are not flattened.
-                let is_set = matches!(item, Expr::Set(_) | Expr::And(_));
-                match other {
-                    Some(Expr::Set(inner)) if !is_set => flat.extend(inner),
-                    other => flat.push(other.unwrap_or_else(|| item.clone())),
-                }
-            }
-            changed.then_some(Expr::Set(flat))
-        }
+        Expr::Set(items) => prepared_set(items),
         other if any(other, &|node| matches!(node, Expr::PlusMinus { .. })) => {
             let mut both = [other.clone(), other.clone()];
             choose_signs(&mut both[0], true);
@@ -219,4 +192,49 @@ pub(super) fn prepared(expression: &Expr) -> Option<Expr> {
         }
         _ => None,
     }
+}
+
+fn without_approximation(sides: &[Expr], operators: &[Relation]) -> Option<Expr> {
+    let at = operators
+        .iter()
+        .position(|operator| *operator == Relation::Approximate)?;
+    Some(match sides.get(..=at)? {
+        // `x ≈ 11` means 11.
+        [name] if is_name(name) => sides.get(at + 1)?.clone(),
+        [value] => value.clone(),
+        several => Expr::Relation {
+            sides: several.to_vec(),
+            operators: operators.get(..at)?.to_vec(),
+        },
+    })
+}
+
+fn is_equation_or_system(expression: &Expr) -> bool {
+    if equation(expression).is_some() {
+        return true;
+    }
+    let Expr::And(items) = expression else {
+        return false;
+    };
+    items.iter().all(|item| equation(item).is_some())
+}
+
+fn prepared_set(items: &[Expr]) -> Option<Expr> {
+    let mut changed = false;
+    let mut flat = Vec::with_capacity(items.len() + 1);
+    for item in items {
+        let Some(normalized) = prepared(item) else {
+            flat.push(item.clone());
+            continue;
+        };
+        changed = true;
+
+        // Nested sets are not flattened.
+        let is_set = matches!(item, Expr::Set(_) | Expr::And(_));
+        match normalized {
+            Expr::Set(inner) if !is_set => flat.extend(inner),
+            other => flat.push(other),
+        }
+    }
+    changed.then_some(Expr::Set(flat))
 }

@@ -53,8 +53,8 @@ pub(crate) fn boxes(text: &str) -> (Vec<ClosedBox>, Option<usize>) {
         }
         at += 1;
     }
-    closed.sort_unstable_by_key(|one| one.start);
-    closed.retain(|one| !text[one.inside.clone()].trim().is_empty());
+    closed.sort_unstable_by_key(|found| found.start);
+    closed.retain(|found| !text[found.inside.clone()].trim().is_empty());
     (closed, open.into_iter().find_map(|(command, _)| command))
 }
 

@@ -147,26 +147,43 @@ const BIG: &str = "sum prod int iint oint lim";
 
 /// Looks up a command by its name without the backslash.
 pub(super) fn command(name: &str) -> Option<Command> {
-    static KNOWN: LazyLock<HashMap<&str, Command>> = LazyLock::new(|| {
-        let named = |(names, command): (&'static str, Command)| {
-            names.split(' ').map(move |name| (name, command.clone()))
-        };
-        let token = |(names, kind)| (names, Command::Token(kind));
-        let mut known: HashMap<_, _> = COMMANDS.iter().cloned().flat_map(named).collect();
-        known.extend(TOKENS.iter().cloned().map(token).flat_map(named));
-        let pairs = |names: &'static str| names.split(' ').filter_map(|pair| pair.split_once('='));
-        known.extend(pairs(ACCENTS).map(|(name, accent)| (name, Command::Accent(accent))));
-        known.extend(pairs(RELATIONS).map(|(name, own)| token((name, Token::NamedRelation(own)))));
-        known.extend(BIG.split(' ').map(|name| token((name, Token::Big(name)))));
-        known
-    });
-    let known = || KNOWN.get(name).cloned();
-    let symbol = || {
-        let (name, capital) = (symbol(name)?.to_string(), false);
-        Some(Command::Token(Token::Symbol { name, capital }))
-    };
-    let function = function(name).map(Command::Token);
-    function.or_else(known).or_else(symbol)
+    static KNOWN: LazyLock<HashMap<&str, Command>> = LazyLock::new(commands_by_name);
+
+    if let Some(token) = function(name) {
+        return Some(Command::Token(token));
+    }
+    if let Some(command) = KNOWN.get(name) {
+        return Some(command.clone());
+    }
+    Some(Command::Token(Token::Symbol {
+        name: symbol(name)?.to_string(),
+        capital: false,
+    }))
+}
+
+fn commands_by_name() -> HashMap<&'static str, Command> {
+    let mut known = HashMap::new();
+    for (names, command) in COMMANDS {
+        for name in names.split(' ') {
+            known.insert(name, command.clone());
+        }
+    }
+    for (names, token) in TOKENS {
+        for name in names.split(' ') {
+            known.insert(name, Command::Token(token.clone()));
+        }
+    }
+
+    for (name, accent) in ACCENTS.split(' ').filter_map(|pair| pair.split_once('=')) {
+        known.insert(name, Command::Accent(accent));
+    }
+    for (name, relation) in RELATIONS.split(' ').filter_map(|pair| pair.split_once('=')) {
+        known.insert(name, Command::Token(Token::NamedRelation(relation)));
+    }
+    for name in BIG.split(' ') {
+        known.insert(name, Command::Token(Token::Big(name)));
+    }
+    known
 }
 
 /// Returns the token for a single operator or punctuation character.
