@@ -32,7 +32,7 @@ const LAYERS: [(Layer, &str); 5] = [
     ),
     (
         Layer::Frontend,
-        "tina eval export sweep serve tinker dashboard",
+        "tina eval export improve sweep serve tinker dashboard",
     ),
     (
         Layer::DeveloperTool,

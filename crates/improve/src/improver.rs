@@ -3,6 +3,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use serde::Serialize;
 use tina_base::RoundId;
 use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt};
@@ -19,8 +20,7 @@ use tina_scoring::{CompletionToScore, DecodedCompletion, Scorer};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 
-use super::report::CheckedResponse;
-use crate::Failure;
+use crate::ImproveError;
 
 /// The maximum numbers of user corrections and of replayed training examples in one optimizer step.
 const CORRECTIONS_PER_STEP: usize = 12;
@@ -33,14 +33,16 @@ const STEPS_PER_ROUND: usize = 10;
 const WARMUP_STEPS: usize = 3;
 
 /// A correction with its tokenized training sequence.
-pub(super) struct TokenizedCorrection {
-    pub(super) correction: Correction,
+pub(crate) struct TokenizedCorrection {
+    pub(crate) correction: Correction,
     sequence: TrainingSequence,
 }
 
 impl TokenizedCorrection {
-    pub(super) fn new(correction: Correction, format: &ChatFormat) -> Result<Self, Failure> {
-        let [prompt, tokens] = correction.tokens(format)?;
+    pub(crate) fn new(correction: Correction, format: &ChatFormat) -> Result<Self, ImproveError> {
+        let [prompt, tokens] = correction
+            .tokens(format)
+            .map_err(ImproveError::Correction)?;
         let sequence = TrainingSequence {
             // Rewards from 0 to 1 map to advantages from -1 to 1, so 0.5 gives no gradient.
             advantage: (2.0 * correction.reward - 1.0).into(),
@@ -53,6 +55,19 @@ impl TokenizedCorrection {
     }
 }
 
+/// The model's response to the prompt of a correction.
+#[derive(Clone, Debug, Serialize)]
+pub struct CheckedResponse {
+    pub text: String,
+    /// Whether the response satisfies the user's correction: the response matches the answer that
+    /// the user gave as correct, or differs from the answer that the user rated as bad.
+    pub meets: bool,
+}
+
+pub(crate) fn count_satisfied(answers: &[CheckedResponse]) -> usize {
+    answers.iter().filter(|answer| answer.meets).count()
+}
+
 /// A completion from greedy decoding.
 struct GreedyCompletion {
     tokens: Vec<u32>,
@@ -62,13 +77,13 @@ struct GreedyCompletion {
 
 /// The examples that are replayed, and those that validate the result.
 #[derive(Clone, Copy)]
-pub(super) struct Examples<'a> {
-    pub(super) data: &'a Dataset,
+pub(crate) struct Examples<'a> {
+    pub(crate) data: &'a Dataset,
     /// The run's own held-out examples. If the dataset has changed, its split may be another one.
-    pub(super) held_out: &'a [Arc<Prompt>],
+    pub(crate) held_out: &'a [Arc<Prompt>],
 }
 
-pub(super) struct Improver<'a> {
+pub(crate) struct Improver<'a> {
     config: &'a RunConfig,
     format: &'a ChatFormat,
     corrections: &'a [TokenizedCorrection],
@@ -87,7 +102,7 @@ pub(super) struct Improver<'a> {
 }
 
 impl<'a> Improver<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &'a RunConfig,
         format: &'a ChatFormat,
         examples: Examples<'a>,
@@ -95,13 +110,13 @@ impl<'a> Improver<'a> {
         decoder: Decoder,
         adapter: Adapter,
         peak_lr: f64,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, ImproveError> {
         // Exclude dataset examples whose prompt has a user correction: training on the correction
         // would leak into the evaluation, and the example's old reference answer may be wrong.
         let is_left = move |example: &Arc<Prompt>| {
             corrections
                 .iter()
-                .all(|one| one.correction.prompt != example.text)
+                .all(|tokenized| tokenized.correction.prompt != example.text)
         };
         let Examples { data, held_out } = examples;
         let reserved: HashSet<&str> = held_out.iter().map(|example| &*example.text).collect();
@@ -110,11 +125,9 @@ impl<'a> Improver<'a> {
         let evaluated = held_out.iter().take(config.eval_examples()).cloned();
         let held_out: Vec<_> = evaluated.filter(is_left).collect();
         if held_out.is_empty() || !data.train().any(|example| can_replay(&example)) {
-            return Err(
-                "the run has no held-out examples (data.held_out, eval.problems) to validate an improvement on"
-                    .into(),
-            );
+            return Err(ImproveError::NoHeldOut);
         }
+
         let decoder = Arc::new(decoder);
         let options = EngineOptions {
             max_sequence_tokens: format.text.config.max_positions,
@@ -125,6 +138,7 @@ impl<'a> Improver<'a> {
         };
         let first = PolicyAdapter::from_weights(0, adapter.clone())?;
         let trainer = Trainer::new(Arc::clone(&decoder), adapter, TrainerOptions::default())?;
+
         let examples = data.train_in_order();
         let mut improver = Self {
             config,
@@ -144,23 +158,26 @@ impl<'a> Improver<'a> {
         improver.engine.load_adapter(improver.first.clone());
         improver.first_logprobs = corrections
             .iter()
-            .map(|one| improver.rated_logprob(one))
+            .map(|tokenized| improver.rated_logprob(tokenized))
             .collect::<Result<_, _>>()?;
         Ok(improver)
     }
 
     /// Iterates over the prompts of the corrections, and of the examples drawn for replay so far.
-    pub(super) fn trained_prompts(&self) -> impl Iterator<Item = &str> {
-        let corrected = self.corrections.iter().map(|one| &*one.correction.prompt);
+    pub(crate) fn trained_prompts(&self) -> impl Iterator<Item = &str> {
+        let corrected = self
+            .corrections
+            .iter()
+            .map(|tokenized| &*tokenized.correction.prompt);
         corrected.chain(self.replayed.iter().map(|example| &*example.text))
     }
 
-    pub(super) fn adapter_file(&self) -> Result<Arc<Vec<u8>>, Failure> {
+    pub(crate) fn adapter_file(&self) -> Result<Arc<Vec<u8>>, ImproveError> {
         Ok(self.trainer.adapter_file()?)
     }
 
     /// Trains for one round, and tells `show` what it is doing.
-    pub(super) async fn train_round(&mut self, show: impl Fn(&str)) -> Result<(), Failure> {
+    pub(crate) async fn train_round(&mut self, show: impl Fn(&str)) -> Result<(), ImproveError> {
         show("sampling examples to replay");
         let steps =
             STEPS_PER_ROUND.max((2 * self.corrections.len()).div_ceil(CORRECTIONS_PER_STEP));
@@ -172,10 +189,12 @@ impl<'a> Improver<'a> {
         self.engine.load_adapter(self.first.clone());
         let replay = self.correct_completions(&examples).await?;
         self.replayed.extend(examples);
+
         for step in 0..steps {
             show(&format!("step {} of {steps}", step + 1));
             self.train(&replay, step, steps)?;
         }
+
         let adapter = self.trainer.adapter().clone();
         self.engine
             .load_adapter(PolicyAdapter::from_weights(self.steps as u64, adapter)?);
@@ -190,25 +209,28 @@ impl<'a> Improver<'a> {
         replay: &[TrainingSequence],
         step: usize,
         steps: usize,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ImproveError> {
         let mut batch: Vec<_> = replay.iter().skip(step).step_by(steps).cloned().collect();
         let count = self.corrections.len().min(CORRECTIONS_PER_STEP);
         for at in (0..count).map(|offset| (self.steps * count + offset) % self.corrections.len()) {
-            let one = &self.corrections[at];
-            let mut sequence = one.sequence.clone();
-            if let Some((now, first)) = self.rated_logprob(one)?.zip(self.first_logprobs[at]) {
+            let tokenized = &self.corrections[at];
+            let mut sequence = tokenized.sequence.clone();
+            if let Some((now, first)) = self.rated_logprob(tokenized)?.zip(self.first_logprobs[at])
+            {
                 // The importance sampling ratio weights the policy gradient, so the update fades
                 // once a bad response has become unlikely.
                 sequence.weight = f64::from(now - first).exp().min(1.0).into();
             }
             batch.push(sequence);
         }
+
         let tokens: usize = batch.iter().map(TrainingSequence::target_count).sum();
         for sequence in &mut batch {
             sequence.weight = (sequence.weight.same().unwrap_or(1.0) / tokens as f64).into();
         }
         self.trainer
             .forward_backward(&batch, &Loss::CROSS_ENTROPY)?;
+
         self.steps += 1;
         let warmup = (self.steps as f64 / (WARMUP_STEPS + 1) as f64).min(1.0);
         let decay = (2.0 * (steps - step) as f64 / steps as f64).min(1.0);
@@ -221,13 +243,13 @@ impl<'a> Improver<'a> {
 
     /// Returns the current log-prob of the response that a correction rates, or `None` if the
     /// correction gives a reference answer instead of a rating.
-    fn rated_logprob(&self, one: &TokenizedCorrection) -> Result<Option<f32>, Failure> {
-        if one.correction.is_correct() {
+    fn rated_logprob(&self, tokenized: &TokenizedCorrection) -> Result<Option<f32>, ImproveError> {
+        if tokenized.correction.is_correct() {
             return Ok(None);
         }
         let sequence = TrainingSequence {
             advantage: 1.0.into(),
-            ..one.sequence.clone()
+            ..tokenized.sequence.clone()
         };
         let output = self.trainer.forward(&[sequence], &Loss::CROSS_ENTROPY)?;
         Ok(Some(
@@ -235,7 +257,7 @@ impl<'a> Improver<'a> {
         ))
     }
 
-    pub(super) async fn evaluate_held_out(&mut self) -> Result<Vec<Outcome>, Failure> {
+    pub(crate) async fn evaluate_held_out(&mut self) -> Result<Vec<Outcome>, ImproveError> {
         let scored = self.scored_completions(&self.held_out.clone()).await?;
         Ok(scored.into_iter().map(|(_, outcome)| outcome).collect())
     }
@@ -245,7 +267,7 @@ impl<'a> Improver<'a> {
     async fn correct_completions(
         &mut self,
         examples: &[Arc<Prompt>],
-    ) -> Result<Vec<TrainingSequence>, Failure> {
+    ) -> Result<Vec<TrainingSequence>, ImproveError> {
         let mut scored = self.scored_completions(examples).await?;
         let outcomes = || scored.iter().map(|(_, outcome)| outcome);
         if Measure::from_outcomes(outcomes()).has_accuracy() {
@@ -262,7 +284,7 @@ impl<'a> Improver<'a> {
     async fn scored_completions(
         &mut self,
         examples: &[Arc<Prompt>],
-    ) -> Result<Vec<(TrainingSequence, Outcome)>, Failure> {
+    ) -> Result<Vec<(TrainingSequence, Outcome)>, ImproveError> {
         let prompts = examples.iter().map(|example| example.tokens.clone());
         let completions = self.complete(prompts.collect(), self.config.eval_max_tokens())?;
         let views =
@@ -291,6 +313,7 @@ impl<'a> Improver<'a> {
                     }
                 });
         let rewards = self.scorer.score_all(&views.collect::<Vec<_>>()).await?;
+
         let mut scored = Vec::new();
         for ((example, answer), rewards) in examples.iter().zip(completions).zip(rewards) {
             let outcome = Outcome {
@@ -303,16 +326,16 @@ impl<'a> Improver<'a> {
         Ok(scored)
     }
 
-    pub(super) fn answer_corrections(&mut self) -> Result<Vec<CheckedResponse>, Failure> {
+    pub(crate) fn answer_corrections(&mut self) -> Result<Vec<CheckedResponse>, ImproveError> {
         let (mut prompts, mut max_tokens) = (Vec::new(), self.config.eval_max_tokens());
-        for one in self.corrections {
-            prompts.push(one.sequence.prompt.to_vec());
-            max_tokens = max_tokens.max(one.sequence.target_count() as u32);
+        for tokenized in self.corrections {
+            prompts.push(tokenized.sequence.prompt.to_vec());
+            max_tokens = max_tokens.max(tokenized.sequence.target_count() as u32);
         }
         let completions = self.complete(prompts, max_tokens)?;
         let answers = self.corrections.iter().zip(completions);
         Ok(answers
-            .map(|(one, completion)| self.compare(&one.correction, &completion))
+            .map(|(tokenized, completion)| self.compare(&tokenized.correction, &completion))
             .collect())
     }
 
@@ -340,6 +363,7 @@ impl<'a> Improver<'a> {
         } else {
             score_tool_calls(&wanted, &calls) >= 1.0
         };
+
         let shown: Vec<String> = calls.iter().map(ToString::to_string).collect();
         CheckedResponse {
             text: if calls.is_empty() {
@@ -356,7 +380,7 @@ impl<'a> Improver<'a> {
         &mut self,
         prompts: Vec<Vec<u32>>,
         max_tokens: u32,
-    ) -> Result<Vec<GreedyCompletion>, Failure> {
+    ) -> Result<Vec<GreedyCompletion>, ImproveError> {
         let (text, count) = (&self.format.text, prompts.len());
         for (id, prompt) in (0..).zip(prompts) {
             let room = text.config.max_positions.saturating_sub(prompt.len()) as u32;
@@ -373,6 +397,7 @@ impl<'a> Improver<'a> {
             };
             self.engine.submit(&Arc::new(request), &[0]);
         }
+
         let mut done = Vec::with_capacity(count);
         while !self.engine.is_idle() || done.len() < count {
             for event in self.engine.step() {
@@ -386,6 +411,7 @@ impl<'a> Improver<'a> {
                 }
             }
         }
+
         done.sort_by_key(|(id, _)| *id);
         let read = done.into_iter().map(|(_, completion)| {
             Ok(GreedyCompletion {

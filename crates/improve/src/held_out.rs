@@ -8,7 +8,7 @@ use tina_results::{
 
 /// The number of held-out examples, and how many were correct before and after training.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct HeldOut {
+pub(crate) struct HeldOut {
     problems: usize,
     before: usize,
     after: usize,
@@ -19,12 +19,12 @@ pub(super) struct HeldOut {
     reward_after: Option<f64>,
     /// The fall of the result, as a number of examples that went from the best to the worst score.
     #[serde(skip)]
-    pub(super) lost: usize,
+    pub(crate) lost: usize,
 }
 
 impl HeldOut {
     /// Both sides have one outcome for each example.
-    pub(super) fn new(before: &[Outcome], after: &[Outcome]) -> Self {
+    pub(crate) fn new(before: &[Outcome], after: &[Outcome]) -> Self {
         let measure = Measure::from_outcomes(before.iter().chain(after));
         let [old, new] = [before, after].map(|outcomes| measure.score(outcomes));
         let mut lost = 0;
@@ -34,7 +34,8 @@ impl HeldOut {
             lost = (fall / measure.span() * before.len() as f64).ceil() as usize;
         }
 
-        let correct = |outcomes: &[Outcome]| outcomes.iter().filter(|one| one.is_correct).count();
+        let correct =
+            |outcomes: &[Outcome]| outcomes.iter().filter(|outcome| outcome.is_correct).count();
         Self {
             problems: before.len(),
             before: correct(before),
@@ -46,7 +47,7 @@ impl HeldOut {
     }
 
     /// Describes the result after training, for a line of progress.
-    pub(super) fn result(&self) -> String {
+    pub(crate) fn result(&self) -> String {
         match self.reward_after {
             Some(reward) => format!("held-out reward {}", format_rewards([reward])[0]),
             None => format!(
@@ -57,7 +58,7 @@ impl HeldOut {
     }
 
     /// Describes both results in a clause.
-    pub(super) fn comparison(&self) -> String {
+    pub(crate) fn comparison(&self) -> String {
         let problems = self.problems;
         if let (Some(before), Some(after)) = (self.reward_before, self.reward_after) {
             let [before, after] = format_rewards([before, after]);
