@@ -51,7 +51,7 @@ jobs:
           pip install --no-index --find-links dist tina-rl
           cd "$RUNNER_TEMP"
           python -c 'import tina_rl'
-          tina up quickstart --set run.steps=1 --set eval.problems=0
+          tina up quickstart --set run.steps=1 --set eval.examples=0
       - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.target }}

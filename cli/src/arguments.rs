@@ -2,27 +2,73 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_config::RunConfig;
-use tina_run::{
-    folder::JOURNAL_FILE,
-    open::{Overrides, Run},
-};
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use tina_config::{AdapterName, RunConfig, RunReference};
+pub(crate) use tina_run::open::run_folder;
+use tina_run::open::{Overrides, Run, locate_run};
 
-use crate::Failure;
+use crate::{Failure, commands::data::print_note};
 
-/// The default of `run.dir`, the folder that contains all runs.
-const RUNS: &str = "runs";
+pub(crate) const MODEL_NEEDS_RUN: &str =
+    "--model needs the folder of a run; with a config, use --set model.source=SOURCE";
 
-/// Resolves a run argument, which is either a path or the name of a run under `runs/`.
-pub(crate) fn run_folder(run: &Path) -> PathBuf {
-    let kept = Path::new(RUNS).join(run);
-    // A sweep, or a run that is still starting, has no journal.
-    let is_only_match = !run.exists() && kept.is_dir();
-    if is_only_match || !run.join(JOURNAL_FILE).exists() && kept.join(JOURNAL_FILE).exists() {
-        kept
-    } else {
-        run.to_owned()
+/// The arguments are invalid in a way that clap can't check.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UsageError(pub(crate) String);
+
+impl UsageError {
+    /// clap exits with the same status.
+    pub(crate) const EXIT_STATUS: u8 = 2;
+
+    pub(crate) fn two_adapters(argument: &Path) -> Self {
+        Self(format!(
+            "{} already names an adapter; omit either the part after @ or --adapter",
+            argument.display()
+        ))
     }
+}
+
+/// Resolves `RUN` or `RUN@ADAPTER`, and the value of `--adapter`, which means the same. Without an
+/// adapter, the argument may also be something else than a run.
+pub(crate) fn reference(
+    argument: &Path,
+    adapter: Option<AdapterName>,
+) -> Result<RunReference, Failure> {
+    let mut reference = locate_run(argument)
+        .map_err(|error| UsageError(format!("{}: {error}", argument.display())))?;
+    if reference.adapter.is_some() && adapter.is_some() {
+        return Err(UsageError::two_adapters(argument).into());
+    }
+
+    reference.adapter = reference.adapter.or(adapter);
+    if let Some(adapter) = reference.adapter
+        && !Run::exists(&reference.path)
+    {
+        let path = reference.path.display();
+        return Err(format!("{path} is not a run, so it has no adapter `{adapter}`; `tina status runs` lists the runs").into());
+    }
+    Ok(reference)
+}
+
+/// Parses the argument of a command that concerns a run as a whole.
+pub(crate) fn whole_run() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|argument| match locate_run(&argument) {
+        Ok(RunReference {
+            path,
+            adapter: Some(_),
+        }) if Run::exists(&path) => Err(format!(
+            "this command takes a whole run, not one of its adapters; give {}",
+            path.display()
+        )),
+        _ => Ok(argument),
+    })
+}
+
+/// Says which step an adapter's name stands for, and returns its folder. The base model has none.
+pub(crate) fn adapter_folder(run: &Run, name: AdapterName) -> Result<Option<PathBuf>, Failure> {
+    let adapter = run.select_adapter(&name.to_string(), &print_note)?;
+    Ok(adapter.map(|adapter| adapter.folder))
 }
 
 /// Opens the run that a command's argument names. `model` is the value of `--model`.

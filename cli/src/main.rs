@@ -23,6 +23,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tracing::Level;
 
 use self::{
+    arguments::UsageError,
     commands::{
         certs, check, completions, control, coordinator, data, doctor, drive, eval, export,
         improve, init, learner, learner_rank, logprobs, play, reward, rollout_worker, run, sample,
@@ -31,7 +32,7 @@ use self::{
         verify,
     },
     shutdown::Stopped,
-    terminal::help,
+    terminal::{help, hints},
 };
 
 /// The error of a failed command. It is printed with its chain of causes.
@@ -44,6 +45,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
     version = env!("TINA_VERSION"),
     after_help = "Start with: tina up quickstart\n\
     Help for a command: tina COMMAND --help\n\
+    A run is a folder or a name under runs/, and its adapters are RUN@best, RUN@latest, RUN@15 and RUN@base\n\
     Reference of all config keys: tina check --keys\n\
     Log level: TINA_LOG=debug tina ... (or warn, info, tina_learner=trace)\n\
     CPU instruction set: TINA_CPU=avx2 tina ... (or portable, avx512, avx512-bf16, amx) [default: the fastest except amx]\n\
@@ -60,6 +62,9 @@ enum Command {
     ///
     /// Ctrl-C, SIGTERM and SIGHUP (a closed terminal) finish the current step, save, and print how to resume; a second
     /// signal exits at once. Under nohup, the run outlives its terminal.
+    ///
+    /// `tina train` is the same command.
+    #[command(alias = "train")]
     Up(RunArgs),
     Init(init::Args),
     Try(try_config::Args),
@@ -100,15 +105,32 @@ enum Command {
 fn main() -> ExitCode {
     tina_base::build::set_source_digest(env!("TINA_SOURCE_DIGEST"));
     shutdown::exit_on_broken_pipe();
-    let arguments = help::with_grouped_commands(Cli::command()).get_matches();
-    let Cli { command } = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
+    let Cli { command } = parse_arguments().unwrap_or_else(|error| error.exit());
     let checked = tina_model::kernels::check_simd_level().map_err(Failure::from);
     match checked.and_then(|_| execute(command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<Stopped>() => ExitCode::from(Stopped::EXIT_STATUS),
         Err(error) => {
             eprintln!("error: {}", chain(error.as_ref()));
-            ExitCode::FAILURE
+            if error.is::<UsageError>() {
+                ExitCode::from(UsageError::EXIT_STATUS)
+            } else {
+                ExitCode::FAILURE
+            }
+        }
+    }
+}
+
+fn parse_arguments() -> Result<Cli, clap::Error> {
+    match help::with_grouped_commands(Cli::command()).try_get_matches() {
+        Ok(arguments) => Cli::from_arg_matches(&arguments),
+        Err(error) => {
+            let command = std::env::args_os().nth(1).unwrap_or_default();
+            Err(hints::with_tip(
+                error,
+                &Cli::command(),
+                &command.to_string_lossy(),
+            ))
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::driver::prompt_without_row;
 const OF_EXAMPLES: [&str; 4] = [
     "sft.all_turns",
     "sft.solution_field",
-    "data.form_field",
+    "data.constraint_field",
     "sampling.tool_schemas",
 ];
 

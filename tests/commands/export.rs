@@ -63,7 +63,7 @@ fn a_run_is_exported_and_a_new_run_starts_from_the_export() {
     );
 
     let error = export(&["merged"]).unwrap_err();
-    assert!(error.contains("--force"), "{error}");
+    assert!(error.contains("--overwrite"), "{error}");
     // GGUF can't represent this tokenizer, and the failed export must leave no files.
     let error = export(&["out/model.gguf"]).unwrap_err();
     assert!(error.contains("Export a folder"), "{error}");
@@ -297,10 +297,7 @@ fn an_export_that_drowns_the_update_warns_and_claims_no_result() {
     bench.up("low", &settings).finish().summary();
 
     let said = run(&bench, "export low --to coarse --dtype bf16").unwrap();
-    assert!(
-        said.contains("exported step 4 of 4 (--adapter best) in bf16"),
-        "{said}"
-    );
+    assert!(said.contains("exported step 4 of 4 in bf16"), "{said}");
     let card = fs::read_to_string(bench.path("coarse/README.md")).unwrap();
     for text in [&said, &card] {
         assert!(text.contains("bf16 is too coarse"), "{text}");

@@ -4,6 +4,7 @@ mod check;
 mod eval;
 mod export;
 mod foreign_adapters;
+mod grammar;
 mod improve;
 mod init;
 mod monitoring;

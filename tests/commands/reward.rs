@@ -62,7 +62,7 @@ fn a_length_reward_without_token_counts_says_how_to_supply_them() {
     let output = reward(CONFIG, &[], line);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
-    for word in ["line 1", "\"length\" needs", "\"tokens\"", "--fetch"] {
+    for word in ["line 1", "\"length\" needs", "\"tokens\"", "--download"] {
         assert!(error.contains(word), "{error}");
     }
     let characters = ["--set", "reward.1.compat=tina"];

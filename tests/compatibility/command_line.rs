@@ -9,6 +9,16 @@ const TOLD: [(&str, &[&str]); 2] = [
     ("token --role", &["learner", "operator", "reader", "worker"]),
 ];
 
+/// The older spellings of flags, which `--help` omits, as it would list them.
+const OLDER_FLAGS: [(&str, &str); 6] = [
+    ("export", "--force"),
+    ("export", "--to <DIR|FILE.gguf>"),
+    ("logprobs", "--run <DIR>"),
+    ("reward", "--fetch"),
+    ("sample", "--run <DIR>"),
+    ("tinker", "--folder <DIR>"),
+];
+
 /// Runs `tina` with these arguments. Returns its stdout, or `None` if the command fails.
 pub(crate) fn output(arguments: &[&str]) -> Option<String> {
     let output = tina().args(arguments).output().unwrap();
@@ -32,6 +42,16 @@ fn commands_and_flags_stay() {
                 command_line.add(format!("value `tina {flag} {value}`"), "");
             }
         }
+    }
+
+    for (command, flag) in OLDER_FLAGS {
+        let line = format!("{command} {flag} --help");
+        if output(&Vec::from_iter(line.split(' '))).is_some() {
+            add_flag(&mut command_line, &[command], flag);
+        }
+    }
+    if output(&["train", "--help"]) == output(&["up", "--help"]) {
+        command_line.add("command `tina train`", "");
     }
     command_line.check("command-line");
 }
@@ -74,7 +94,9 @@ fn add_usage(interface: &mut Interface, command: &str, usage: &str) {
     while let Some(word) = words.next() {
         let name = word.trim_end_matches("...");
         if name.starts_with("--") {
-            needs.push(format!("needs {name}"));
+            // The record has the older spelling, with which `run.rs` exports.
+            let is_renamed = command == "tina export" && name == "--out";
+            needs.push(format!("needs {}", if is_renamed { "--to" } else { name }));
             // Skip the placeholder for the flag's value.
             words.next();
         } else if !["[OPTIONS]", "<COMMAND>"].contains(&name) {
@@ -82,7 +104,12 @@ fn add_usage(interface: &mut Interface, command: &str, usage: &str) {
             if name.starts_with('<') {
                 needs.push(format!("needs argument {number}"));
             }
-            let count = if word == name { "one" } else { "any number" };
+            // Any number of words can start here if the last argument takes the rest.
+            let count = if usage.ends_with("...") {
+                "any number"
+            } else {
+                "one"
+            };
             let kind = format!("{count} ({})", name.trim_matches(['<', '>', '[', ']']));
             interface.add(format!("argument {number} of `{command}`"), kind);
         }

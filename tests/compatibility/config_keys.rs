@@ -8,6 +8,7 @@ fn config_keys_and_their_values_stay() {
     let mut section = String::new();
     let mut required: Vec<String> = Vec::new();
     let reference = output(&["check", "--keys"]).expect("keys");
+    let (reference, aliases) = reference.split_once("## Older names").unwrap();
     // A dummy heading is appended, so that the last real section is finished like the others.
     for line in reference.lines().chain(["## `[]`"]) {
         if let Some(title) = line
@@ -15,7 +16,9 @@ fn config_keys_and_their_values_stay() {
             .or(line.strip_prefix("### `kind = "))
         {
             if !section.is_empty() {
-                config.add(format!("section `{section}`"), required.join(" | "));
+                for name in section_names(&section, aliases) {
+                    config.add(format!("section `{name}`"), required.join(" | "));
+                }
             }
             required.clear();
             let name = title.trim_matches(['[', ']', '`', '"']);
@@ -33,16 +36,41 @@ fn config_keys_and_their_values_stay() {
             if default == "required" {
                 required.push(format!("needs {name}"));
             }
-            add_key(
-                &mut config,
-                &format!("{section}.{name}"),
-                takes,
-                unit,
-                range,
-            );
+            for key in key_names(&section, name, aliases) {
+                add_key(&mut config, &key, takes, unit, range);
+            }
         }
     }
     config.check("config");
+}
+
+/// Looks a name up in the reference's table of older names.
+fn older_name<'a>(name: &str, aliases: &'a str) -> Option<&'a str> {
+    let end = format!("` | `{name}` |");
+    aliases
+        .lines()
+        .find_map(|row| row.strip_suffix(&end)?.strip_prefix("| `"))
+}
+
+fn section_names<'a>(section: &'a str, aliases: &'a str) -> Vec<&'a str> {
+    let older = older_name(&format!("[{section}]"), aliases);
+    let mut names = vec![section];
+    names.extend(older.map(|name| name.trim_matches(['[', ']'])));
+    names
+}
+
+/// Returns every spelling of a key. The table of older names doesn't tell the kinds of reward apart.
+fn key_names(section: &str, name: &str, aliases: &str) -> Vec<String> {
+    let without_kind = section.split('.').next().unwrap();
+    let older = older_name(&format!("{without_kind}.{name}"), aliases);
+    let older = older.and_then(|path| path.rsplit('.').next());
+
+    let mut keys = Vec::new();
+    for section in section_names(section, aliases) {
+        keys.push(format!("{section}.{name}"));
+        keys.extend(older.map(|name| format!("{section}.{name}")));
+    }
+    keys
 }
 
 fn add_key(config: &mut Interface, key: &str, takes: &str, unit: &str, range: &str) {
@@ -70,7 +98,8 @@ fn add_key(config: &mut Interface, key: &str, takes: &str, unit: &str, range: &s
         kind = (*short).to_owned();
     }
     if !unit.is_empty() {
-        kind += &format!(", in {unit}");
+        // The recorded releases call examples problems.
+        kind += &format!(", in {}", unit.replace("examples", "problems"));
     }
     if !range.is_empty() {
         kind += &format!("; {range}");

@@ -116,6 +116,14 @@ fn check_without_run(mut commands: Commands<'_>) {
     let swept = "run.toml --set run.name=t --set run.steps=1 --vary learner.lr=0.01,0.02";
     commands.add("sweep --json", &swept.split(' ').collect::<Vec<_>>(), "");
     commands.add("data --json", &["run.toml", "--set", "run.name=live"], "");
+
+    // `config_keys.rs` records the fields within `config`.
+    let mut checked = bench
+        .run(&["check", "run.toml", "--json", "--set", "run.name=live"])
+        .summary();
+    checked["config"].as_object_mut().unwrap().clear();
+    commands.interface.add_fields("tina check --json", &checked);
+
     commands.add("logprobs", &["--model", "model"], TEXTS);
     commands.add("verify", &[], ANSWERS);
     let missing = finish(bench, &["up", "none.toml"], "").0;

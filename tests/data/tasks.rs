@@ -205,7 +205,12 @@ fn a_time_budget_becomes_a_number_of_steps_in_the_config() {
         "cold {n},food\nloud {n},noise",
     );
     let short = fs::read_to_string(bench.path("t.toml")).unwrap();
-    for key in ["rank = 8", "beta1 = 0.7", "beta2 = 0.95", "ramp_steps = 4"] {
+    for key in [
+        "rank = 8",
+        "beta1 = 0.7",
+        "beta2 = 0.95",
+        "warmup_steps = 4",
+    ] {
         assert!(short.contains(key), "{short}");
     }
     let (shown, _) = run(
@@ -226,7 +231,7 @@ fn a_time_budget_becomes_a_number_of_steps_in_the_config() {
     // Without a budget, this dataset gets fewer than 50 steps.
     assert!(steps > 100, "{shown}");
     // The run is no longer short, so it gets the recipe for long ones.
-    assert!(config.contains("\nramp_steps = 8\n"), "{config}");
+    assert!(config.contains("\nwarmup_steps = 8\n"), "{config}");
     // Gradient filtering may cost accuracy, so neither recipe turns it on.
     assert!(!short.contains("\ngradient_filter"), "{short}");
     assert!(!config.contains("\ngradient_filter"), "{config}");

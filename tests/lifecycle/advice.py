@@ -32,7 +32,7 @@ def failure_of(shell: Shell, command: list[str]) -> str | None:
         with shell.start([*command, "--listen", "127.0.0.1:0"]) as server:
             shell.comment("once it listens: kill")
             return None if server.wait_for(r"http://127\.0\.0\.1:\d+") else server.output
-    if "--to" in command:
+    if "--out" in command:
         # An export doesn't overwrite an earlier one.
         shell.sh("rm -rf model.* ./*-merged")
     with shell.start(command) as process:

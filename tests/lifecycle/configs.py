@@ -17,7 +17,7 @@ BASE: Settings = {
     "algorithm.prompts_per_step": 2,
     "algorithm.completions_per_prompt": 2,
     "cluster.listen": "127.0.0.1:0",
-    "cluster.page_port": 0,
+    "cluster.dashboard_port": 0,
     "cost.usd_per_hour": 3600,
 }
 
@@ -42,7 +42,7 @@ FEATURES: dict[str, tuple[float, list[Any]]] = {
     "data.prompt_template": (0.1, ["Do {question}", "{question}!"]),
     "teacher.system_prompt": (0.15, ["Hint"]),
     "eval.every": (0.6, [1, 2, 3]),
-    "eval.problems": (0.2, [0, 2]),
+    "eval.examples": (0.2, [0, 2]),
     "eval.temperature": (0.3, [0.8, 1.0]),
     "run.max_steps_without_signal": (0.3, [3]),
 }

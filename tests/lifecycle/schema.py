@@ -16,8 +16,8 @@ NEVER_DRAWN = (
     "run.name run.dir run.steps run.max_hours run.max_reward_outage_s cost.* cluster.launch "
     # These need other hardware, programs or hosts, or they open ports.
     "model.backend *device *devices *_transport *.url *listen *_port cluster.advertise cluster.tls_* environment.* "
-    # `tina up` ignores the first, and the second is another name of `[sft]`.
-    "sweep.* warmup.*"
+    # `tina up` ignores these.
+    "sweep.*"
 )
 
 # A type doesn't say which texts and lists make sense. The numbers here keep a run small.

@@ -23,8 +23,8 @@ const OVERRIDES: [&str; 10] = [
     "run.name=dry-run",
     "run.trackers=[]",
     "cluster.listen=127.0.0.1:0",
-    "cluster.page_port=0",
-    "eval.problems=0",
+    "cluster.dashboard_port=0",
+    "eval.examples=0",
     "eval.suites=[]",
     // Invented tokens neither reason, nor avoid stop strings, nor follow a grammar.
     "data.require_reasoning=false",

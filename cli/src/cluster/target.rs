@@ -24,7 +24,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub(crate) struct Target {
     /// Folder of the run on this machine, e.g. runs/quickstart, or its name under runs/
-    #[arg(value_name = "RUN_DIR", conflicts_with = "coordinator")]
+    #[arg(value_name = "RUN", value_parser = arguments::whole_run(), conflicts_with = "coordinator")]
     run_dir: Option<PathBuf>,
     /// Address of the coordinator [default: http://127.0.0.1:7461]
     #[arg(long, value_name = "URL")]

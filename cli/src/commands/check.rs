@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_config::RunConfig;
+use tina_config::{RunConfig, overrides_with_device};
 use tina_coordinator::{StartFrom, explain_config, missing_tracker_warning, resolve_settings};
 use tina_data::suites::SuiteFinder;
 use tina_eval::resources::{
@@ -30,6 +30,12 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    /// Device of the run: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
+    #[arg(long)]
+    device: Option<DeviceName>,
+    /// Print only the resolved config, as one JSON object
+    #[arg(long, conflicts_with_all = ["keys", "gpu", "prompt_tokens", "completion_tokens"])]
+    json: bool,
     /// Print the reference of all config keys instead, with defaults, units and descriptions
     /// (Markdown)
     #[arg(long, conflicts_with = "config")]
@@ -55,6 +61,14 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    fn overrides(&self) -> Vec<String> {
+        overrides_with_device(self.device, &self.sets)
+    }
+
+    fn resolve(&self, path: &Path) -> Result<RunConfig, Failure> {
+        Ok(resolve_settings(path, &self.overrides(), StartFrom::Scratch, |_| ())?.config)
+    }
+
     fn gpu_run(&self, config: RunConfig) -> Result<GpuRun, Failure> {
         let longest = config.max_tokens() as usize;
         let lengths = AssumedLengths {
@@ -69,9 +83,17 @@ impl Args {
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     match (&args.config, args.gpu) {
         (Some(path), Some(kind)) => print_forecast(path, kind.map_or_else(this_gpu, Ok)?, args)?,
+        (Some(path), None) if args.json => {
+            let config = args.resolve(path)?;
+            warn_of_settings(&config);
+            if let Err(error) = open_and_warn(&config) {
+                eprintln!("warning: the model can't be checked: {error}");
+            }
+            println!("{}", serde_json::json!({"config": config.to_table()}));
+        }
         (Some(path), None) => {
-            print!("{}", explain_config(path, &args.sets)?);
-            let config = resolve_settings(path, &args.sets, StartFrom::Scratch, |_| ())?.config;
+            print!("{}", explain_config(path, &args.overrides())?);
+            let config = args.resolve(path)?;
             if config.learner.lr.is_none() || config.sampling.max_tokens.is_none() {
                 println!(
                     "\n# The learning rates and sampling.max_tokens, if unset, are derived from the model and the \
@@ -84,12 +106,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
                      training example, unless an earlier run cached the pass rates."
                 );
             }
-            if let Some(warning) = missing_tracker_warning(&config) {
-                eprintln!("warning: {warning}");
-            }
-            if let Some(warning) = config.kl_penalty_warning() {
-                eprintln!("warning: {warning}");
-            }
+            warn_of_settings(&config);
             let model = open_and_warn(&config);
             if let Err(error) = model.map(|model| print_disk_use(&config, &model, args)) {
                 let reason = error.to_string().replace('\n', " ");
@@ -112,6 +129,15 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         },
     }
     Ok(())
+}
+
+fn warn_of_settings(config: &RunConfig) {
+    if let Some(warning) = missing_tracker_warning(config) {
+        eprintln!("warning: {warning}");
+    }
+    if let Some(warning) = config.kl_penalty_warning() {
+        eprintln!("warning: {warning}");
+    }
 }
 
 /// Returns the model's shape, and warns of a chat template or reasoning format that doesn't fit it.
@@ -187,7 +213,7 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 }
 
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
-    let mut config = resolve_settings(path, &args.sets, StartFrom::Scratch, |_| ())?.config;
+    let mut config = args.resolve(path)?;
     open_and_warn(&config)?;
     let given = config.clone();
     // The forecast is for Tina's own kernels. A role that doesn't use them is put on the first GPU.

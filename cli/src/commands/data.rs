@@ -3,7 +3,8 @@
 use std::{fmt, path::PathBuf};
 
 use serde::Serialize;
-use tina_config::RunConfig;
+use tina_base::device::DeviceName;
+use tina_config::{RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
 use tina_data::{DataReport, Dataset, PromptRenderer, ReferenceReport, SourceReport, WINDOWS_NOTE};
 use tina_model::{ModelSource, Tokenizer};
@@ -24,6 +25,9 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. data.max_prompt_tokens=256
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    /// Device of the run: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
+    #[arg(long)]
+    device: Option<DeviceName>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -79,7 +83,10 @@ pub(super) struct RenderedPrompt {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    let mut config = load_config(&args.config, &args.sets)?;
+    let mut config = load_config(
+        &args.config,
+        &overrides_with_device(args.device, &args.sets),
+    )?;
     let source: ModelSource = config.model.source.parse()?;
     let mut text = tina_model::open_text(&source)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;

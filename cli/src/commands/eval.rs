@@ -6,7 +6,7 @@ use std::{
 };
 
 use tina_base::{device::DeviceName, shell};
-use tina_config::{PromptStyle, RunConfig, overrides_with_device};
+use tina_config::{AdapterName, PromptStyle, RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
 use tina_data::{
     suites::{HELD_OUT, names_benchmark},
@@ -21,7 +21,9 @@ use tina_run::open::{BASE, Overrides, Run};
 
 use super::data::print_note;
 use crate::{
-    Failure, arguments, invocation,
+    Failure,
+    arguments::{self, UsageError},
+    invocation,
     shutdown::{self, Stopped},
     terminal::run_display::RunDisplay,
 };
@@ -57,10 +59,10 @@ impl From<PromptFormat> for PromptStyle {
 #[command(after_help = "\
 Suites: aime24, aime25, amc23, math500, minerva, gpqa, gsm8k, held-out (the run's held-out examples), or \
 a .jsonl or .parquet file.
-Adapters: base (the model without an adapter), a step of the run, best, latest, or a folder in PEFT's format.")]
+Adapters: base (the model without an adapter), a step of the run, best, latest, another run's as RUN@NAME, or a folder in PEFT's format.")]
 pub(crate) struct Args {
-    /// Folder of a run, e.g. runs/quickstart, or its name under runs/; or a config file that sets
-    /// the model, the LoRA shape, the workers and the seed
+    /// Run, e.g. runs/NAME to compare its best adapter with the base model, NAME@latest or NAME@15; or a
+    /// config file that sets the model, the LoRA shape, the workers and the seed
     #[arg(value_name = "RUN|CONFIG")]
     config: PathBuf,
     /// Evaluation suites, separated by commas [default: held-out]
@@ -153,16 +155,12 @@ impl AgainstArgs {
 }
 
 /// Returns the config of the argument, and the run if the argument is one.
-fn load(args: &Args) -> Result<(RunConfig, Option<RunArgument>), Failure> {
-    let folder = arguments::run_folder(&args.config);
+fn load(args: &Args, folder: PathBuf) -> Result<(RunConfig, Option<RunArgument>), Failure> {
     let sets = overrides_with_device(args.device, &args.sets);
     let model = args.model.clone();
     if !Run::exists(&folder) && !args.config.is_dir() {
         if model.is_some() {
-            return Err(
-                "--model needs the folder of a run; with a config, use --set model.source=SOURCE"
-                    .into(),
-            );
+            return Err(arguments::MODEL_NEEDS_RUN.into());
         }
         return Ok((load_config(&args.config, &sets)?, None));
     }
@@ -181,8 +179,15 @@ fn load(args: &Args) -> Result<(RunConfig, Option<RunArgument>), Failure> {
     ))
 }
 
-fn default_adapters(config: &RunConfig) -> Vec<String> {
+/// `named` is the adapter of `RUN@ADAPTER`.
+fn default_adapters(config: &RunConfig, named: Option<AdapterName>) -> Vec<String> {
     let mut adapters = vec![BASE.to_owned()];
+    if let Some(name) = named {
+        adapters.push(name.to_string());
+        adapters.dedup();
+        return adapters;
+    }
+
     // If a copy of the run has lost the link `best`, the evaluation says so.
     let saved = std::fs::read_dir(config.run_dir().join("adapters"));
     let mut saved = saved.into_iter().flatten().flatten();
@@ -193,14 +198,19 @@ fn default_adapters(config: &RunConfig) -> Vec<String> {
 }
 
 fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
-    let (config, run) = load(args)?;
+    let reference = arguments::reference(&args.config, None)?;
+    if reference.adapter.is_some() && !args.adapters.is_empty() {
+        return Err(UsageError::two_adapters(&args.config).into());
+    }
+    let (config, run) = load(args, reference.path)?;
+
     let mut suites = args.suites.clone();
     if suites.is_empty() {
         suites.push(HELD_OUT.to_owned());
     }
     let mut adapters = args.adapters.clone();
     if adapters.is_empty() {
-        adapters = default_adapters(&config);
+        adapters = default_adapters(&config, reference.adapter);
     }
 
     // A config defaults to the settings of the Tina paper, which don't suit the examples of a task that
@@ -241,6 +251,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         suite_dir: args.suite_dir.clone().or(configured_dir),
         download: args.download,
         adapters,
+        announce: print_note,
         samples: args.samples.unwrap_or(samples),
         temperature: args.temperature.unwrap_or(temperature),
         top_p: args.top_p.unwrap_or(top_p),

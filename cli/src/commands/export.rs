@@ -11,7 +11,10 @@ use tina_export::{
 use tina_model::{ADAPTER_CONFIG, ExportDtype};
 
 use super::data::print_note;
-use crate::{Failure, arguments};
+use crate::{
+    Failure,
+    arguments::{self, UsageError},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ExportFormat {
@@ -28,18 +31,18 @@ enum ExportFormat {
 /// much of the adapter's update survives rounding, and warns if the data type is too coarse for it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Folder of the run, e.g. runs/quickstart, or its name under runs/; or the folder of an adapter in PEFT's
-    /// format, e.g. a checkpoint of `tina tinker`
+    /// Run, e.g. runs/NAME for its best adapter, NAME@latest, NAME@15 or NAME@base; or the folder of an adapter
+    /// in PEFT's format, e.g. a checkpoint of `tina tinker`
     run: PathBuf,
     /// Folder to write, or a file that ends in .gguf
-    #[arg(long, value_name = "DIR|FILE.gguf")]
-    to: PathBuf,
+    #[arg(long, alias = "to", value_name = "DIR|FILE.gguf")]
+    out: PathBuf,
     /// New location of the run's base model, if it was moved after training
     #[arg(long, value_name = "SOURCE")]
     model: Option<String>,
-    /// Adapter to export; base: the model without an adapter
-    #[arg(long, value_name = "best|latest|base|STEP", default_value = "best")]
-    adapter: String,
+    /// Adapter of the run, as in RUN@NAME [default: best]
+    #[arg(long, value_name = "best|latest|base|STEP")]
+    adapter: Option<String>,
     /// Export the whole model or only the adapter
     #[arg(long, value_enum, default_value = "merged")]
     format: ExportFormat,
@@ -54,8 +57,8 @@ pub(crate) struct Args {
     #[arg(long)]
     no_prompt_check: bool,
     /// Overwrite existing files
-    #[arg(long)]
-    force: bool,
+    #[arg(long, alias = "force")]
+    overwrite: bool,
     /// Also upload to this repository on the Hugging Face hub, which is created if it doesn't exist. Uses the
     /// token of Hugging Face's own tools (HF_TOKEN, or `hf auth login`)
     #[arg(long, value_name = "ORG/NAME")]
@@ -69,18 +72,35 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    fn options(&self) -> ExportOptions {
-        let input = if self.run.join(ADAPTER_CONFIG).is_file() {
-            ExportInput::Adapter(self.run.clone())
-        } else {
-            ExportInput::Run {
-                folder: arguments::run_folder(&self.run),
-                adapter: self.adapter.clone(),
+    fn input(&self) -> Result<ExportInput, Failure> {
+        if self.run.join(ADAPTER_CONFIG).is_file() {
+            if self.adapter.is_some() {
+                eprintln!(
+                    "warning: --adapter has no effect, because {} is itself an adapter",
+                    self.run.display()
+                );
             }
+            return Ok(ExportInput::Adapter(self.run.clone()));
+        }
+
+        // Here `--adapter` may also be the path of one of the run's adapters.
+        let reference = arguments::reference(&self.run, None)?;
+        let adapter = match (reference.adapter, &self.adapter) {
+            (Some(_), Some(_)) => return Err(UsageError::two_adapters(&self.run).into()),
+            (Some(name), None) => name.to_string(),
+            (None, Some(name)) => name.clone(),
+            (None, None) => "best".to_owned(),
         };
+        Ok(ExportInput::Run {
+            folder: reference.path,
+            adapter,
+        })
+    }
+
+    fn options(&self, input: ExportInput) -> ExportOptions {
         ExportOptions {
             input,
-            to: self.to.clone(),
+            to: self.out.clone(),
             model: self.model.clone(),
             format: match self.format {
                 ExportFormat::Merged => tina_export::ExportFormat::Merged,
@@ -89,7 +109,7 @@ impl Args {
             dtype: self.dtype,
             keep_history: self.keep_history,
             check_prompts: !self.no_prompt_check,
-            overwrite: self.force,
+            overwrite: self.overwrite,
         }
     }
 
@@ -108,7 +128,7 @@ impl Args {
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let repository = args.repository()?;
-    let options = args.options();
+    let options = args.options(args.input()?);
     let report = tina_export::export(&options, &print_note)?;
 
     let files: Vec<PathBuf> = report
@@ -157,7 +177,7 @@ fn subject(input: &ExportInput, report: &ExportReport) -> String {
     };
     match (report.step, report.steps_done) {
         (Some(0), _) => "the base model".to_owned(),
-        (Some(step), Some(done)) => format!("step {step} of {done} (--adapter {adapter})"),
+        (Some(step), Some(done)) => format!("step {step} of {done}"),
         (Some(step), None) => format!("step {step} ({adapter})"),
         (None, _) => format!("the adapter {adapter}"),
     }

@@ -18,6 +18,10 @@ use crate::{Failure, lines, policy};
 pub(crate) struct Args {
     #[command(flatten)]
     policy: policy::PolicyArgs,
+    /// Run, e.g. runs/NAME for its latest adapter, NAME@best or NAME@15; or a model, or the folder of an
+    /// adapter in PEFT's format. Omit it if flags select the model
+    #[arg(value_name = "RUN")]
+    first: Option<PathBuf>,
     /// File to read [default: standard input]
     input: Option<PathBuf>,
 }
@@ -29,8 +33,13 @@ struct TokenLogprobs {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    let input = lines::open(args.input.as_deref())?;
-    let policy = policy::Policy::load(&args.policy)?;
+    let (run, input) = match (args.first.as_deref(), args.input.as_deref()) {
+        (Some(first), None) if !args.policy.takes_as_run(first) => (None, Some(first)),
+        both => both,
+    };
+    let input = lines::open(input)?;
+    let policy = policy::Policy::load(&args.policy, run)?;
+
     let mut out = std::io::stdout().lock();
     for (index, line) in input.split(b'\n').enumerate() {
         let failed = |error: Failure| format!("line {}: {error}", index + 1);

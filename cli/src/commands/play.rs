@@ -5,7 +5,7 @@ use std::{io::IsTerminal as _, path::PathBuf, sync::Arc};
 use futures::{StreamExt as _, stream};
 use tina_base::digest::sha256;
 use tina_chat::KeptMarkers;
-use tina_config::RunConfig;
+use tina_config::{AdapterName, RunConfig};
 use tina_coordinator::{
     environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall},
     fill_unset, load_config,
@@ -30,9 +30,15 @@ use crate::{Failure, arguments, policy};
 #[derive(Clone, Debug, clap::Args)]
 #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
-    /// Config file with an [environment]; or folder of a run, to use its latest adapter
+    /// Config file with an [environment]; or a run, e.g. runs/NAME for its latest adapter, NAME@best or NAME@15
     #[arg(value_name = "CONFIG|RUN")]
     target: PathBuf,
+    /// Adapter of the run, as in RUN@NAME [default: latest]
+    #[arg(long, value_name = "NAME")]
+    adapter: Option<AdapterName>,
+    /// New location of the run's base model, if it was moved after training
+    #[arg(long, value_name = "SOURCE")]
+    model: Option<String>,
     /// Number of episodes, each on a different task
     #[arg(long, default_value_t = 5)]
     episodes: usize,
@@ -102,21 +108,29 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
 /// Loads the config, its tasks and its model. This function blocks.
 fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
-    let folder = arguments::run_folder(&args.target);
+    let reference = arguments::reference(&args.target, args.adapter)?;
+    let folder = reference.path;
     let overrides = Overrides {
-        model: None,
+        model: args.model.as_deref(),
         sets: &args.sets,
     };
     let run = Run::exists(&folder).then(|| Run::open(&folder, overrides));
     let run = run.transpose()?;
     let (mut config, config_file) = match &run {
         Some(run) => (run.config().clone(), folder.join(CONFIG_FILE)),
+        None if args.model.is_some() => return Err(arguments::MODEL_NEEDS_RUN.into()),
         None => (load_config(&args.target, &args.sets)?, args.target.clone()),
     };
     if !config.has_environment() {
         return Err(NoEnvironment(args.target.clone()).into());
     }
     config.check_programs_and_keys(&config_file)?;
+    let adapter = match &run {
+        Some(run) => {
+            arguments::adapter_folder(run, reference.adapter.unwrap_or(AdapterName::Latest))?
+        }
+        None => None,
+    };
 
     // Start no more environment processes than there are episodes, because the extra ones would be
     // idle.
@@ -135,8 +149,6 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
 
     let steps = (1..).map(|step| data.prompts_of_step(step));
     let tasks = steps.flatten().take(args.episodes).collect();
-    let adapter = run.map(|run| run.adapter("latest")).transpose()?;
-    let adapter = adapter.map(|adapter| adapter.folder);
     Ok(LoadedEnvironment {
         config,
         text,

@@ -38,8 +38,8 @@ pub(crate) struct Args {
     sets: Vec<String>,
     /// Allow downloading the tokenizer of model.source to count tokens; the tokenizer of a local model is always
     /// used
-    #[arg(long)]
-    fetch: bool,
+    #[arg(long, alias = "fetch")]
+    download: bool,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
             ))
         };
         let (group, mut input) = read().map_err(|error: String| fail(error.into()))?;
-        count_tokens(&scorer, &config, args.fetch, &mut tokenizer, &mut input).map_err(fail)?;
+        count_tokens(&scorer, &config, args.download, &mut tokenizer, &mut input).map_err(fail)?;
         group_of.push(groups.find(group, &input));
         completions.push(input);
     }
@@ -225,7 +225,7 @@ impl Groups {
 fn count_tokens(
     scorer: &Scorer,
     config: &RunConfig,
-    fetch: bool,
+    download: bool,
     tokenizer: &mut Option<Tokenizer>,
     input: &mut InputCompletion,
 ) -> Result<(), Failure> {
@@ -240,10 +240,10 @@ fn count_tokens(
         None => {
             let source: ModelSource = config.model.source.parse()?;
             let in_files = matches!(source, ModelSource::Folder(_) | ModelSource::Gguf(_));
-            if !in_files && !fetch {
+            if !in_files && !download {
                 return Err(format!(
                     "reward {name:?} needs the completion's tokens: set \"tokens\" to their number (for \
-                     repetition_penalty, to their ids), or use --fetch to count them with the tokenizer of \
+                     repetition_penalty, to their ids), or use --download to count them with the tokenizer of \
                      {source}"
                 )
                 .into());

@@ -2,6 +2,7 @@
 
 use std::{
     io::{BufRead as _, IsTerminal as _, Write as _},
+    path::Path,
     sync::Arc,
 };
 
@@ -44,6 +45,10 @@ pub(crate) struct Args {
     /// Complete the raw prompt, without the chat template
     #[arg(long)]
     raw: bool,
+    /// Run, e.g. runs/NAME for its latest adapter, NAME@best or NAME@15; or a model, or the folder of an
+    /// adapter in PEFT's format. Omit it if flags select the model
+    #[arg(value_name = "RUN")]
+    first: Option<String>,
     /// Independent prompts; without any, starts a conversation that reads lines from standard input
     prompts: Vec<String>,
 }
@@ -59,9 +64,18 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if args.max_tokens == 0 {
         return Err("--max-tokens must be 1 or more".into());
     }
-    let mut talk = ChatSession::new(args)?;
-    if !args.prompts.is_empty() {
-        for prompt in &args.prompts {
+
+    let mut run = None;
+    let mut prompts = args.prompts.clone();
+    match &args.first {
+        Some(first) if args.policy.takes_as_run(Path::new(first)) => run = Some(Path::new(first)),
+        Some(prompt) => prompts.insert(0, prompt.clone()),
+        None => {}
+    }
+
+    let mut talk = ChatSession::new(args, policy::Policy::load(&args.policy, run)?)?;
+    if !prompts.is_empty() {
+        for prompt in &prompts {
             talk.restart();
             talk.send(prompt)?;
         }
@@ -100,8 +114,7 @@ struct ChatSession {
 }
 
 impl ChatSession {
-    fn new(args: &Args) -> Result<Self, Failure> {
-        let policy = policy::Policy::load(&args.policy)?;
+    fn new(args: &Args, policy: policy::Policy) -> Result<Self, Failure> {
         let (mut text, run) = (policy.text, policy.config);
         if args.raw || run.as_ref().is_some_and(|run| !run.data.chat) {
             text.chat = None;

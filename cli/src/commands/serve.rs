@@ -5,6 +5,7 @@ use std::{path::Path, sync::Arc};
 use clap::ValueEnum;
 use serde_json::json;
 use tina_base::shell;
+use tina_config::AdapterName;
 use tina_dashboard::{ModelApi, Runs};
 use tina_data::QuestionTemplate;
 use tina_run::{RunIdentity, open::Run, usage_example::UsageExample};
@@ -28,10 +29,13 @@ enum TemplateMode {
 #[derive(Clone, Debug, clap::Args)]
 #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
-    /// Folder of a run, e.g. runs/NAME; or a model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a
-    /// .gguf file
+    /// Run, e.g. runs/NAME. All its adapters are served, and NAME@best or NAME@15 selects the one for requests
+    /// that name none. Or a model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file
     #[arg(value_name = "RUN|MODEL")]
     served: String,
+    /// Adapter of the run, as in RUN@NAME [default: latest]
+    #[arg(long, value_name = "NAME")]
+    adapter: Option<AdapterName>,
     /// New location of the run's base model, if it was moved after training
     #[arg(long, value_name = "SOURCE")]
     model: Option<String>,
@@ -61,9 +65,10 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let (options, token) = args.port.options(&args.listen)?;
     let mut args = args.clone();
-    // As in other commands, a run can be given by its name.
-    let folder = arguments::run_folder(Path::new(&args.served));
-    args.served = folder.display().to_string();
+    let reference = arguments::reference(Path::new(&args.served), args.adapter)?;
+    args.served = reference.path.display().to_string();
+    args.adapter = reference.adapter;
+
     let load_args = args.clone();
     let (served, usage) = tokio::task::spawn_blocking(move || load(&load_args)).await??;
     let served_run = served.adapters.is_some();
@@ -104,7 +109,10 @@ impl Usage {
             UsageExample::new(run.journal(), config, Some(&served.format.text));
         let mut adapters = ["best", "latest"].into_iter();
         let model = adapters.find(|name| run.folder().join("adapters").join(name).exists());
-        let model = model.unwrap_or("base");
+        let model = match served.default_adapter {
+            Some(adapter) => adapter.to_string(),
+            None => model.unwrap_or("base").to_owned(),
+        };
         if !config.data.chat {
             return Self {
                 rule: "The run has no chat template. Send the whole prompt, as in training:"
@@ -174,11 +182,21 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
     }
     let loader = RunLoader {
         model: args.model.clone(),
+        default_adapter: args.adapter,
         template_mode: args.ask_as_trained,
         keeps_conversations: args.keep_conversations,
         compute: compute.clone(),
     };
     let run = arguments::open_run(Path::new(name), args.model.as_deref())?;
+    if let Err(error) = arguments::adapter_folder(&run, args.adapter.unwrap_or(AdapterName::Latest))
+    {
+        if args.adapter.is_some() {
+            return Err(error);
+        }
+        // A run that has just started is served too, and gets its adapters later.
+        eprintln!("note: {error}");
+    }
+
     let served = loader.load(&run)?;
     let usage = Usage::new(&run, &served);
     Ok((served, Some(usage)))
@@ -189,6 +207,7 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
 pub(super) struct RunLoader {
     /// The value of `--model`.
     model: Option<String>,
+    default_adapter: Option<AdapterName>,
     template_mode: TemplateMode,
     keeps_conversations: bool,
     compute: policy::Compute,
@@ -198,6 +217,7 @@ impl RunLoader {
     pub(super) fn with_defaults(compute: policy::Compute) -> Self {
         Self {
             model: None,
+            default_adapter: None,
             template_mode: TemplateMode::Single,
             keeps_conversations: false,
             compute,
@@ -232,6 +252,7 @@ impl RunLoader {
         Ok(ServedModel {
             run: Some(self.follow(run)),
             adapters: Some(folder.join("adapters")),
+            default_adapter: self.default_adapter,
             prompt_template,
             feedback: Some(feedback),
             draft_tokens: config.rollout.draft_tokens as usize,

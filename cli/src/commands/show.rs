@@ -22,7 +22,7 @@ use crate::{Failure, arguments, cluster::connection, policy, shutdown};
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of a run, or a folder that contains runs
-    #[arg(default_value = "runs")]
+    #[arg(default_value = "runs", value_parser = arguments::whole_run())]
     runs: PathBuf,
     /// Address and port to listen on. Port 0, or a port that is taken: any free port. Addresses other than
     /// loopback require TLS and a token (or --tls-client-ca)

@@ -27,8 +27,13 @@ pub(crate) struct Args {
     #[arg(long = "name", value_name = "NAME")]
     names: Vec<String>,
     /// Folder for checkpoints
-    #[arg(long, value_name = "DIR", default_value = "runs/tinker")]
-    folder: PathBuf,
+    #[arg(
+        long,
+        alias = "folder",
+        value_name = "DIR",
+        default_value = "runs/tinker"
+    )]
+    out: PathBuf,
     /// Address and port to listen on. Port 0: any free port. Addresses other than loopback require TLS and a
     /// token (or --tls-client-ca)
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8000")]
@@ -50,7 +55,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let host = TinkerOptions {
         source: args.model.parse()?,
         names,
-        folder: args.folder.clone(),
+        folder: args.out.clone(),
         served: ServedModel::new(ChatFormat::for_model(text), decoder),
     };
     for name in &args.names {
@@ -63,7 +68,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     };
     println!("TINKER_BASE_URL={url} TINKER_API_KEY=tml-{key}  (Ctrl-C stops it)");
     shutdown::requested(None).await;
-    tina_tinker::remove_snapshots(&args.folder)?;
+    tina_tinker::remove_snapshots(&args.out)?;
     Ok(())
 }
 

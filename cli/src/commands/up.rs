@@ -40,9 +40,10 @@ pub(crate) struct RunArgs {
     #[arg(long, conflicts_with = "resume")]
     resume_or_start: bool,
     /// Fork a run: start from its adapter, optimiser state and position in the data after STEP, with this
-    /// config's settings. If the config has that run's name, the fork is named RUN-from-STEP
+    /// config's settings. STEP is a number, best, or by default latest. If the config has that run's name, the
+    /// fork is named RUN-from-STEP
     #[arg(long, value_name = "RUN@STEP")]
-    from: Option<ForkArgument>,
+    from: Option<PathBuf>,
     /// Replace the existing run of this name, if there is one. It is deleted once the new run has completed a step
     #[arg(long, conflicts_with_all = ["resume", "resume_or_start"])]
     overwrite: bool,
@@ -114,10 +115,10 @@ async fn coordinator_options(
     progress: &Progress,
 ) -> Result<CoordinatorOptions, Failure> {
     let mut sets = args.sets()?;
-    let mut source: Option<ForkSource> = None;
+    let mut parent = None;
     if let Some(from) = &args.from {
         let config = locate_config(&args.config, &sets)?;
-        let located = source.insert(from.locate(&config));
+        let located = parent.insert(ForkArgument::parse(from, &config)?);
         if let Some(name) = fork::name_override(located, &config) {
             progress.print_line(&format!("the fork needs a name of its own: {name}"));
             sets.push(name);
@@ -126,16 +127,17 @@ async fn coordinator_options(
 
     let say = |text: &str| progress.print_line(text);
     let resumed = find_resumed(args, &sets, progress).await?;
-    let from = match (&resumed, &source) {
-        (Some(run_dir), source) => {
-            if let Some(source) = source {
-                fork::check_resumed(source, run_dir)?;
+    let mut source: Option<ForkSource> = None;
+    let from = match (&resumed, &parent) {
+        (Some(run_dir), parent) => {
+            if let Some(parent) = parent {
+                fork::check_resumed(parent, run_dir)?;
             }
             StartFrom::Run(run_dir)
         }
-        (None, Some(source)) => {
-            fork::restore_parent(source, &locate_config(&args.config, &sets)?, say).await?;
-            StartFrom::Parent(source)
+        (None, Some(parent)) => {
+            fork::restore_parent(parent, &locate_config(&args.config, &sets)?, say).await?;
+            StartFrom::Parent(source.insert(parent.resolve()?))
         }
         (None, None) => StartFrom::Scratch,
     };
@@ -147,7 +149,7 @@ async fn coordinator_options(
         config,
         choices,
         resume,
-        fork: if resume { None } else { source },
+        fork: source,
         overwrite: args.overwrite,
         launch: processes == Processes::All,
         caller: None,

@@ -2,9 +2,10 @@
 //!
 //! - [`run_display`] follows the events of a run, [`progress`] prints them with a progress bar, and
 //!   [`records`] formats the lines of steps and evaluations.
-//! - [`help`] groups the commands of `tina --help`.
+//! - [`help`] groups the commands of `tina --help`, and [`hints`] explains unknown commands and flags.
 
 pub(crate) mod help;
+pub(crate) mod hints;
 pub(crate) mod progress;
 pub(crate) mod records;
 pub(crate) mod run_display;

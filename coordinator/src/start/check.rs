@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tina_config::{
     ConfigError, RunConfig, SetKey, SettingChange, SettingOrigin, Settings, Start, change_rule,
-    with_documented_section,
+    documented_key,
 };
 use tina_run::{
     folder::JOURNAL_FILE,
@@ -146,8 +146,14 @@ fn is_lost(key: &str, earlier: &Settings, settings: &Settings, sets: &[String]) 
     let can_be_lost =
         key.starts_with("reward.") || change_rule(key).is_some_and(|rule| !rule.is_inherited());
     // The options `--device` and `--join-file` set these sections.
-    let mut unreported = vec!["rollout", "cluster", "run.dir"];
-    unreported.extend(sets.iter().filter_map(|set| set.split('=').next()));
+    let mut unreported = ["rollout", "cluster", "run.dir"]
+        .map(str::to_owned)
+        .to_vec();
+    unreported.extend(
+        sets.iter()
+            .filter_map(|set| set.split('=').next())
+            .map(documented_key),
+    );
     let is_unreported = unreported
         .iter()
         .any(|path| format!("{key}.").starts_with(&format!("{path}.")));
@@ -157,7 +163,7 @@ fn is_lost(key: &str, earlier: &Settings, settings: &Settings, sets: &[String]) 
 /// Lists the selected keys as `key = value`, unless they have their defaults.
 fn list_keys(config: &RunConfig, is_selected: impl Fn(&str) -> bool) -> String {
     let text = |key: SetKey| {
-        let name = with_documented_section(&key.key);
+        let name = documented_key(&key.key);
         let is_default = key.default.as_ref() == Some(&key.value);
         (!is_default && is_selected(&name)).then(|| format!("{name} = {}", key.value))
     };
@@ -174,7 +180,7 @@ fn changed_steps_note(config: &RunConfig, planned: u64, done: u64) -> Option<Str
     if steps < done {
         return Some(format!(
             "run.steps is {steps}, but the run has already completed {done} steps. None is undone; to \
-             use an earlier step, name it with --adapter, or continue from it with --from"
+             use an earlier step, name it as RUN@STEP, or continue from it with --from"
         ));
     }
 

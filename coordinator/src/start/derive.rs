@@ -27,7 +27,7 @@ const ANSWER_TOKENS: std::ops::RangeInclusive<usize> = 128..=512;
 const REASONING_TOKENS: usize = 4096;
 
 /// Fills in unset config keys and returns each as `key = value`. `model` must have the run's chat
-/// template. `eval.problems` is capped at the size of the held-out set.
+/// template. `eval.examples` is capped at the size of the held-out set.
 pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> Vec<String> {
     let lr = learning_rate(model.config.hidden_size, &LoraConfig::from(&config.lora));
     let first = data.train().next();

@@ -10,15 +10,11 @@ const OMITTED: &str = "(omitted)";
 
 /// Returns the config as a JSON object with an object for each section.
 pub(super) fn public_config(config: &RunConfig) -> Map<String, Value> {
-    let table: toml::Table = config.to_toml().parse().unwrap_or_default();
-    let Ok(Value::Object(mut sections)) = serde_json::to_value(table) else {
+    let Ok(Value::Object(mut sections)) = serde_json::to_value(config.to_table()) else {
         return Map::new();
     };
 
     sections.remove("cluster");
-    if let Some(sft) = sections.remove("warmup") {
-        sections.insert("sft".to_owned(), sft);
-    }
     // W&B can filter and group by the keys of an object, but not by the items of a list.
     if let Some(Value::Array(rewards)) = sections.remove("reward") {
         let numbered = rewards.into_iter().enumerate();

@@ -5,9 +5,7 @@ use std::{
     fmt,
 };
 
-use crate::{
-    Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey, with_documented_section,
-};
+use crate::{Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey, documented_key};
 
 /// Keys of these names may hold the path of an input whose content is compared, so the path may change.
 pub const FILE_KEYS: [&str; 5] = [
@@ -21,7 +19,7 @@ pub const FILE_KEYS: [&str; 5] = [
 /// Returns the declaration of the key that a dotted path names or lies in, such as `reward.0.weight`
 /// or `data.sources.1.limit`.
 pub(crate) fn key_info(path: &str) -> Option<&'static KeyInfo> {
-    let path = with_documented_section(path);
+    let path = documented_key(path);
     let mut names = path
         .split('.')
         .filter(|name| name.parse::<usize>().is_err());
@@ -96,7 +94,7 @@ impl fmt::Display for SettingChange {
 }
 
 fn values(config: &RunConfig) -> BTreeMap<String, String> {
-    let entry = |key: SetKey| (with_documented_section(&key.key), key.value_without_paths());
+    let entry = |key: SetKey| (documented_key(&key.key), key.value_without_paths());
     config.keys().into_iter().map(entry).collect()
 }
 

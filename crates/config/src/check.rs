@@ -115,7 +115,7 @@ fn check_sft(config: &RunConfig, reader: &mut ConfigReader) {
     }
     let has_own_schedule = sft.lr.is_some() || sft.ramp_steps > 0 || sft.min_lr_ratio < 1.0;
     if sft.shared_schedule && has_own_schedule {
-        let message = "replaces sft.lr, sft.ramp_steps and sft.min_lr_ratio; remove them, and set \
+        let message = "replaces sft.lr, sft.warmup_steps and sft.min_lr_ratio; remove them, and set \
                        the schedule in [learner]";
         reader.error_at("sft.shared_schedule", message);
     }
@@ -158,20 +158,20 @@ fn check_evaluation(config: &RunConfig, reader: &mut ConfigReader) {
     }
     if problems as u64 * u64::from(eval.samples) > MAX_COMPLETIONS {
         let message =
-            format!("this value multiplied by eval.problems must be {MAX_COMPLETIONS} at most");
+            format!("this value multiplied by eval.examples must be {MAX_COMPLETIONS} at most");
         reader.error_at("eval.samples", message);
     }
     if problems > MAX_PROMPTS as usize {
-        reader.error_at("eval.problems", format!("must be {MAX_PROMPTS} at most"));
+        reader.error_at("eval.examples", format!("must be {MAX_PROMPTS} at most"));
     }
     if problems == 0 && !eval.suites.is_empty() {
         let message = "are evaluated along with the held-out examples, so data.held_out and \
-                       eval.problems must be 1 or more; to evaluate nothing, also set eval.suites = []";
+                       eval.examples must be 1 or more; to evaluate nothing, also set eval.suites = []";
         reader.error_at("eval.suites", message);
     }
     if problems > config.data.held_out {
         let message = "must not be more than data.held_out, the number of held-out examples";
-        reader.error_at("eval.problems", message);
+        reader.error_at("eval.examples", message);
     }
 }
 

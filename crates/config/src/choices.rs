@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tina_config_schema::toml::{Table, Value};
 
-use crate::{RunConfig, with_documented_section};
+use crate::{RunConfig, documented_key};
 
 /// Earlier releases stored these even if nobody set them, so users mustn't be told to repeat them.
 const FORMERLY_FILLED_IN: [&str; 3] = [
@@ -34,9 +34,21 @@ pub struct Choices {
     /// `run.steps` replaces `data.epochs`.
     pub given: String,
     /// This has the dotted path of every chosen value, and of the tables and lists around it.
+    #[serde(deserialize_with = "with_documented_keys")]
     pub(crate) origins: BTreeMap<String, SettingOrigin>,
     #[serde(skip)]
     pub(crate) is_inferred: bool,
+}
+
+/// A key may have been renamed since the run recorded it.
+fn with_documented_keys<'de, D: Deserializer<'de>>(
+    json: D,
+) -> Result<BTreeMap<String, SettingOrigin>, D::Error> {
+    let origins = BTreeMap::<String, SettingOrigin>::deserialize(json)?;
+    Ok(origins
+        .into_iter()
+        .map(|(key, origin)| (documented_key(&key), origin))
+        .collect())
 }
 
 impl Choices {
@@ -52,9 +64,7 @@ impl Choices {
     /// files and its derived rates. As in those releases, any other key counts as chosen, unless it is
     /// `algorithm.importance`, or belongs to `[eval]` or a reward, and deriving it gives the same value.
     pub fn infer(config: &RunConfig, in_files: &[String], derived_rates: &[String]) -> Self {
-        let has = |keys: &[String], path: &str| {
-            keys.iter().any(|key| with_documented_section(key) == path)
-        };
+        let has = |keys: &[String], path: &str| keys.iter().any(|key| documented_key(key) == path);
         let completed = |table: &Table| {
             let mut config = RunConfig::from_toml(&table.to_string()).ok()?;
             config.fill_dependent_keys();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RunConfig, SetKey, with_documented_section};
+use super::{RunConfig, SetKey, documented_key};
 
 /// These keys and sections say where a run computes and is stored, and not what it learns.
 const PLACEMENT: [&str; 7] = [
@@ -46,7 +46,7 @@ pub fn differing_settings(configs: &[&RunConfig]) -> Vec<BTreeMap<String, String
                     format!("{} ({})", key.value_without_paths(), place.unwrap_or(0) + 1)
                 }
             };
-            own.insert(with_documented_section(name), value);
+            own.insert(documented_key(name), value);
         }
     }
     settings

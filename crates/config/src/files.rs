@@ -11,7 +11,7 @@ use tina_config_schema::{
     tree::{self, Location, Node, Tree},
 };
 
-use super::{ConfigError, sft_alias};
+use super::{CONFIG_FILE, ConfigError, aliases};
 
 /// The top-level key that names the base config.
 pub(super) const EXTENDS: &str = "extends";
@@ -93,6 +93,15 @@ impl ConfigFiles {
                 "{name}: this is a dataset, not a config: `tina init {name}` writes a config for it"
             )]));
         }
+        let stored = path.join(CONFIG_FILE);
+        if stored.is_file() {
+            return Err(ConfigError::Invalid(vec![format!(
+                "{}: this is a folder, not a config; give {}",
+                path.display(),
+                stored.display()
+            )]));
+        }
+
         let file = ConfigFile::read(path, path.display().to_string());
         let file = file.map_err(|source| ConfigError::Unreadable {
             path: path.to_owned(),
@@ -165,7 +174,7 @@ impl ConfigFiles {
             });
             key_error("", place, &message)
         })?;
-        sft_alias::rename_section(&mut root)?;
+        aliases::rename_keys(&mut root)?;
         Ok(root)
     }
 

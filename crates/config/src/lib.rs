@@ -18,13 +18,14 @@
 //!   `choices`: who chose each setting.
 //! - `unset`: keys that `{ unset = true }` returns to their defaults.
 //! - `warnings`: settings that are valid, but have no useful effect.
-//! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
+//! - `aliases`: the older names of sections and keys. `run_reference`: the syntax `RUN@ADAPTER`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
 //! - `programs`: the files of reward programs and environments.
 //! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
 //!   decoding.
 
+mod aliases;
 mod changes;
 mod check;
 mod choices;
@@ -43,8 +44,8 @@ mod reference;
 mod resolve;
 mod rewards;
 mod rules;
+mod run_reference;
 mod sections;
-mod sft_alias;
 #[cfg(test)]
 mod tests;
 mod unset;
@@ -54,6 +55,7 @@ mod workload;
 
 use std::path::{Path, PathBuf};
 
+pub use aliases::{Spelling, documented_key, stored_key};
 pub use changes::{FILE_KEYS, SettingChange, change_rule};
 pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
@@ -66,6 +68,7 @@ pub use reference::{SetKey, without_paths};
 pub use resolve::{Settings, Start};
 pub use rewards::ENVIRONMENT_REWARD;
 pub use rules::{DEFAULT_ADDRESS, MAX_PROMPTS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};
+pub use run_reference::{AdapterName, RunReference, UnknownAdapter};
 pub use sections::{
     AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, Backend, BadRows,
     ClusterSection, CostSection, DataSection, Decay, EnvironmentSection, EvalSection,
@@ -74,7 +77,6 @@ pub use sections::{
     RolloutSection, RunSection, SamplingSection, SftSection, SourceSection, SweepSection,
     TeacherSection, Tracker, WorkerSection,
 };
-pub use sft_alias::{stored_section_name, with_documented_section};
 use tina_base::{
     Role,
     token::{TokenError, read_token},
@@ -260,9 +262,9 @@ impl RunConfig {
     ) -> Result<String, ConfigError> {
         let mut files = ConfigFiles::open(path)?;
         let (settings, reader) = resolve::resolve(&mut files, owner, sets, Start::New, check)?;
-        Ok(settings.config.write_toml(
-            |section| section,
-            |key| match reader.place_of(key)? {
+        Ok(settings
+            .config
+            .write_toml(Spelling::Documented, |key| match reader.place_of(key)? {
                 Location::File { file, .. } if files.is_inherited(file) => {
                     Some(files::INHERITED.to_owned())
                 }
@@ -271,8 +273,7 @@ impl RunConfig {
                     Some(format!("{name}:{line}"))
                 }
                 Location::Set(_) => Some("--set".to_owned()),
-            },
-        ))
+            }))
     }
 
     /// Creates a reader that knows the keys of every section and of every kind of reward.
@@ -317,29 +318,26 @@ impl RunConfig {
     /// Serializes every key that has a value to TOML. Loading the result with [`RunConfig::load`]
     /// gives the same config.
     pub fn to_toml(&self) -> String {
-        self.write_toml(sft_alias::stored_section_name, |_| None)
+        self.write_toml(Spelling::Stored, |_| None)
     }
 
-    /// Unlike [`RunConfig::to_toml`], this uses the documented names of all sections.
-    fn to_table(&self) -> toml::Table {
-        let text = self.write_toml(|section| section, |_| None);
+    /// Unlike [`RunConfig::to_toml`], this uses the documented names of all sections and keys.
+    pub fn to_table(&self) -> toml::Table {
+        let text = self.write_toml(Spelling::Documented, |_| None);
         text.parse().unwrap_or_default()
     }
 
-    /// Writes the config as TOML. `section_name` maps the sections' names, and `comment` returns
-    /// the comment, if any, for a key's dotted path.
-    fn write_toml(
-        &self,
-        section_name: fn(&str) -> &str,
-        comment: impl Fn(&str) -> Option<String>,
-    ) -> String {
+    /// Writes the config as TOML. `comment` returns the comment, if any, for a key's dotted path.
+    fn write_toml(&self, spelling: Spelling, comment: impl Fn(&str) -> Option<String>) -> String {
         let mut text = String::new();
         let mut table = |header: String, path: &str, entries: Vec<(&'static str, toml::Value)>| {
             let gap = if text.is_empty() { "" } else { "\n" };
             text.push_str(&format!("{gap}{header}\n"));
+            let section = path.split('.').next().unwrap_or(path);
             for (key, value) in entries {
                 let comment = comment(&format!("{path}.{key}"));
                 let comment = comment.map_or(String::new(), |comment| format!("  # {comment}"));
+                let key = spelling.key(section, key);
                 text.push_str(&format!("{key} = {value}{comment}\n"));
             }
         };
@@ -359,7 +357,7 @@ impl RunConfig {
                     table("[[reward]]".to_owned(), &path, reward.entries());
                 }
             }
-            table(format!("[{}]", section_name(name)), name, entries);
+            table(format!("[{}]", spelling.section(name)), name, entries);
         }
         text
     }
@@ -595,10 +593,21 @@ impl RunConfig {
         let data = &mut self.data;
         grammar::read_json("sampling.schema", &mut self.sampling.schema, files, reader);
         grammar::read_json("data.tools", &mut data.tools, files, reader);
-        let cluster = &mut self.cluster;
-        let optional = [
+
+        let adapters = [
             ("lora.init_from", &mut self.lora.init_from),
             ("teacher.adapter", &mut self.teacher.adapter),
+        ];
+        for (key, path) in adapters {
+            if let Some(path) = path {
+                *path = paths::locate_adapter(key, path, files, reader)
+                    .display()
+                    .to_string();
+            }
+        }
+
+        let cluster = &mut self.cluster;
+        let optional = [
             ("data.chat_template", &mut data.chat_template),
             ("eval.suite_dir", &mut self.eval.suite_dir),
             ("cluster.token_file", &mut cluster.token_file),

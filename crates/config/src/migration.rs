@@ -2,7 +2,7 @@
 
 use tina_config_schema::toml::{Table, Value};
 
-use crate::{FrozenPolicy, sft_alias};
+use crate::{FrozenPolicy, Spelling};
 
 /// The section and name of each config key that has been removed from Tina. These keys configured
 /// the relaying of adapters between workers.
@@ -59,7 +59,7 @@ fn pin_former_behaviour(config: &mut Table) {
     {
         data.entry("pass_rate_policy").or_insert_with(base);
     }
-    if let Some(Value::Table(sft)) = config.get_mut(sft_alias::STORED_NAME)
+    if let Some(Value::Table(sft)) = config.get_mut(Spelling::Stored.section("sft"))
         && sft.get("steps").and_then(Value::as_integer) > Some(0)
     {
         sft.entry("evaluate").or_insert(false.into());

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use tina_config_schema::{ConfigReader, tree::Location};
 
-use super::{expand_home, files::ConfigFiles};
+use super::{RunReference, expand_home, files::ConfigFiles};
 
 /// Resolves `path`, the value of the config key `key`, against the config's folder. A path from
 /// `--set` may also be in the current folder; if it is in neither folder, an error is reported to
@@ -54,6 +54,31 @@ pub(super) fn locate(
         reader.error_at(key, message);
     }
     in_config_folder
+}
+
+/// Works like [`locate`], and also accepts `RUN@ADAPTER`.
+pub(super) fn locate_adapter(
+    key: &str,
+    path: &str,
+    files: &ConfigFiles,
+    reader: &mut ConfigReader,
+) -> PathBuf {
+    let mut folder = PathBuf::from(expand_home(path));
+    let config_folder = files.folder(reader.place_of(key));
+    match RunReference::parse(&folder, |path| {
+        config_folder.join(path).exists() || path.exists()
+    }) {
+        Ok(RunReference { adapter: None, .. }) => {}
+        Ok(RunReference {
+            path,
+            adapter: Some(adapter),
+        }) => match adapter.folder_in(&path) {
+            Some(own) => folder = own,
+            None => reader.error_at(key, "the base model has no adapter; remove this key"),
+        },
+        Err(error) => reader.error_at(key, error.to_string()),
+    }
+    locate(key, &folder.to_string_lossy(), files, reader)
 }
 
 /// Whether `folder` has the file of a suite with this name, which may contain dots.

@@ -2,12 +2,12 @@
 
 use std::{fmt::Write as _, sync::LazyLock};
 
-use tina_config_schema::{KeyInfo, Reload, Section as _, SectionInfo};
+use tina_config_schema::{KeyInfo, Reload, SectionInfo};
 use tina_reward::Reward;
 
 use super::{
-    Importance, RunConfig, SftSection, changes::key_info, placement::DEFAULT_SLOTS, sft_alias,
-    with_documented_section,
+    Importance, RunConfig, aliases::ALIASES, changes::key_info, documented_key, foreign,
+    placement::DEFAULT_SLOTS, stored_key,
 };
 
 impl RunConfig {
@@ -26,13 +26,7 @@ impl RunConfig {
                 describe(&mut text, &format!("### `kind = \"{kind}\"`"), &info);
             }
         }
-        describe(
-            &mut text,
-            &format!("## `[{}]`", sft_alias::STORED_NAME),
-            &older_sft_section(),
-        );
-        text.truncate(text.trim_end().len());
-        text.push('\n');
+        describe_aliases(&mut text);
         text
     }
 
@@ -63,6 +57,22 @@ impl RunConfig {
         found
     }
 
+    /// Returns the keys that a name without a section may mean, in Tina or in another trainer.
+    pub fn keys_named(name: &str) -> Vec<String> {
+        if let Some(key) = foreign::equivalent_key(name) {
+            return vec![key.replace("reward.", "reward.0.")];
+        }
+
+        let mut keys = Vec::new();
+        for (section, key) in Self::schema() {
+            let is_source_of_section = *section == name && key.name == "source";
+            if is_source_of_section || key.name == name && *section != "reward" {
+                keys.push(format!("{section}.{}", key.name));
+            }
+        }
+        keys
+    }
+
     /// Lists the keys whose name or description contains this text, ignoring case, each with its
     /// default and description.
     pub fn find_keys(wanted: &str) -> String {
@@ -70,12 +80,12 @@ impl RunConfig {
         let sections = Self::sections()
             .into_iter()
             .map(|(name, info)| (name.to_owned(), info));
-        let wanted = with_documented_section(&wanted.to_lowercase());
+        let wanted = documented_key(&wanted.to_lowercase());
         let mut text = String::new();
         for (section, info) in sections.chain(kinds) {
             for key in info.keys {
                 let name = format!("{section}.{}", key.name);
-                let searched = format!("{name} {}", key.doc).to_lowercase();
+                let searched = format!("{name} {} {}", key.stored_name, key.doc).to_lowercase();
                 if searched.contains(&wanted) {
                     let default = key
                         .default
@@ -91,7 +101,7 @@ impl RunConfig {
 /// A key that is set in a config.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SetKey {
-    /// The dotted path, such as `run.steps` or `reward.0.weight`.
+    /// The dotted path as stored configs spell it, such as `run.steps` or `reward.0.weight`.
     pub key: String,
     /// The value, as TOML.
     pub value: String,
@@ -122,7 +132,7 @@ pub fn without_paths(text: &str) -> String {
 const FOLLOWING: [&str; 6] = [
     "learner.schedule_steps",
     "learner.warmup_steps",
-    "eval.problems",
+    "eval.examples",
     "eval.max_tokens",
     "eval.top_p",
     "eval.reward",
@@ -154,11 +164,7 @@ impl RunConfig {
         let tables = self.tables().into_iter().map(|(name, entries)| {
             let info = sections.iter().find(|(section, _)| *section == name);
             let keys = info.map_or_else(Vec::new, |(_, info)| info.keys.clone());
-            (
-                sft_alias::stored_section_name(name).to_owned(),
-                entries,
-                keys,
-            )
+            (name.to_owned(), entries, keys)
         });
         // Older releases stored `rollout.slots` in each worker's table. Don't report that as a change
         // by the user.
@@ -174,7 +180,7 @@ impl RunConfig {
                     FOLLOWING.contains(&&*key) || (section.starts_with("reward") && name == "name");
                 all.push(SetKey {
                     changed: default.as_ref() != Some(&value.replace(&slots, "")) && !follows,
-                    key,
+                    key: stored_key(&key),
                     value,
                     default,
                 });
@@ -184,15 +190,18 @@ impl RunConfig {
     }
 }
 
-/// Returns the documentation entry for `[warmup]`, the older name of the `[sft]` section. The entry
-/// only refers the reader to `[sft]`.
-fn older_sft_section() -> SectionInfo {
-    let mut info = SftSection::section_info();
-    info.doc = "The older name of `[sft]`. Both names work in config files and in `--set`; stored configs and JSON use this one.".to_owned();
-    for key in &mut info.keys {
-        key.doc = format!("Same as `{}.{}`.", sft_alias::NAME, key.name);
+fn describe_aliases(text: &mut String) {
+    text.push_str(
+        "## Older names\n\nThese names still work in config files, `--set` and `--vary`. A run's stored \
+         config uses them.\n\n| Older name | Name |\n|---|---|\n",
+    );
+    for alias in ALIASES.iter() {
+        let [older, name] = [alias.stored, alias.documented].map(|name| match alias.section {
+            Some(section) => format!("{section}.{name}"),
+            None => format!("[{name}]"),
+        });
+        let _ = writeln!(text, "| `{older}` | `{name}` |");
     }
-    info
 }
 
 fn describe(text: &mut String, header: &str, info: &SectionInfo) {
@@ -252,8 +261,8 @@ mod tests {
     /// the list would prevent runs that changed it from resuming.
     #[test]
     fn the_keys_that_may_change_on_resume_are_fixed() {
-        let expected = "algorithm.max_staleness data.epochs eval.after eval.before eval.every eval.max_tokens eval.patience \
-            eval.problems eval.samples eval.suite_dir eval.suite_prompt eval.suites eval.temperature eval.top_p learner.checkpoint_every learner.device \
+        let expected = "algorithm.max_staleness data.epochs eval.after eval.before eval.every eval.examples eval.max_tokens eval.patience \
+            eval.samples eval.suite_dir eval.suite_prompt eval.suites eval.temperature eval.top_p learner.checkpoint_every learner.device \
             learner.full_entropy learner.keep_checkpoints learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
             learner.ranks_listen learner.schedule_steps learner.warmup_steps model.backend reward.input_price \
             reward.interpreter reward.key_env reward.memory_mb reward.output_price reward.sandbox reward.slots reward.start_timeout_s reward.timeout_s reward.url run.dir run.keep_every \
@@ -318,6 +327,7 @@ mod tests {
         for (term, key) in [
             ("sft", "sft.steps"),
             ("warmup.steps", "sft.steps"),
+            ("page_port", "cluster.dashboard_port"),
             ("constrained", "sampling.regex"),
             ("tool call", "sampling.tool_schemas"),
             ("function calling", "data.tools"),

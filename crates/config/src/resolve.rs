@@ -19,9 +19,9 @@ use tina_config_schema::{
 };
 
 use crate::{
-    ChangeRule, Check, Choices, ConfigError, RunConfig, SettingOrigin, change_rule,
-    changes::key_info, check, escapes, files::ConfigFiles, invalid_config, retain_keys, value_at,
-    with_documented_section,
+    ChangeRule, Check, Choices, ConfigError, RunConfig, SettingOrigin, aliases, change_rule,
+    changes::key_info, check, documented_key, escapes, files::ConfigFiles, invalid_config,
+    retain_keys, value_at,
 };
 
 /// Either key limits a run's length, so an inherited one would defeat the other one.
@@ -145,8 +145,17 @@ pub(crate) fn resolve(
 
 pub(crate) fn apply_overrides(root: &mut Node, sets: &[String], reader: &mut ConfigReader) {
     for (index, set) in sets.iter().enumerate() {
-        if let Err(message) = tree::apply(root, index, &with_documented_section(set)) {
+        let set = match set.split_once('=') {
+            Some((key, value)) => format!("{}={value}", documented_key(key.trim())),
+            None => set.clone(),
+        };
+        if let Err(message) = tree::apply(root, index, &set) {
             reader.report_error("", Some(Location::Set(index)), message);
+        }
+
+        // The value may be a table that has older names.
+        if let Err(error) = aliases::rename_keys(root) {
+            reader.errors.push(error);
         }
     }
 }

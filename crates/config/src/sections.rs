@@ -139,6 +139,7 @@ section! {
         /// Folder of an existing adapter to start from, in Tina's or PEFT's format, relative to the config file.
         /// The learner reads it when the run begins; the keys above must match it. Unset: a new adapter, which at
         /// first leaves the model's output unchanged.
+        /// `runs/NAME@best` and `runs/NAME@15` name an adapter of a run.
         init_from: Option<String> = None;
     }
 }
@@ -205,7 +206,7 @@ section! {
         /// Which reference answers are accepted.
         answer: Option<Answers> = None;
         /// Maximum number of training examples.
-        #[unit = "problems"]
+        #[unit = "examples"]
         limit: Option<usize> = None;
     }
 }
@@ -257,6 +258,7 @@ section! {
         /// expression or a JSON schema. It replaces sampling.choices, sampling.regex and
         /// sampling.schema.
         #[change = Fork(Samples, Evaluations, PassRates)]
+        #[renamed_to = "constraint_field"]
         form_field: Option<String> = None;
         /// Field with the tests of a programming problem. If the question doesn't name the function
         /// that they call, its signature is added to the question.
@@ -295,11 +297,11 @@ section! {
         bad_rows: BadRows = BadRows::Fail;
         /// Maximum number of training examples from each source, sampled with `run.seed` (the first
         /// ones if `shuffle` is false). 0: all.
-        #[unit = "problems"]
+        #[unit = "examples"]
         limit: usize = 0;
         /// Number of examples held out for evaluation and never trained on, sampled with
         /// `held_out_seed`.
-        #[unit = "problems"]
+        #[unit = "examples"]
         held_out: usize = 100;
         /// Random seed that selects the held-out examples. Runs with the same value are evaluated on
         /// the same examples. Unset: run.seed.
@@ -727,13 +729,14 @@ section! {
         /// trained adapter (lora.init_from), or the first step undoes much of that adapter's
         /// training.
         #[unit = "steps"]
+        #[renamed_to = "warmup_steps"]
         ramp_steps: u64 = 0;
         /// Final learning rate of SFT's linear decay, as a fraction of `lr`. 1: the rate is
         /// constant.
         #[range = 0.0..=1.0]
         min_lr_ratio: f64 = 1.0;
         /// Use one learning-rate schedule, that of `[learner]`, for the SFT steps and the steps
-        /// after them. `lr`, `ramp_steps` and `min_lr_ratio` must then keep their defaults.
+        /// after them. `lr`, `warmup_steps` and `min_lr_ratio` must then keep their defaults.
         shared_schedule: bool = false;
         /// Gradient filtering, which speeds up SFT on a CPU. In the backward pass, each linear
         /// layer skips the tokens with the smallest gradients, as many as together have at most
@@ -757,6 +760,7 @@ section! {
         source: Option<String> = None;
         /// Folder of a LoRA adapter to apply to the teacher, in Tina's or PEFT's format, relative
         /// to the config file.
+        /// `runs/NAME@best` and `runs/NAME@15` name an adapter of a run.
         adapter: Option<String> = None;
         /// URL of an inference server that computes the teacher's log-probs, such as
         /// `http://127.0.0.1:8000/v1`, instead of source and adapter. It must offer the OpenAI API
@@ -990,7 +994,8 @@ section! {
     EvalSection {
         /// Number of held-out examples to evaluate on. Unset: all of data.held_out. 0: no
         /// evaluation.
-        #[unit = "problems"]
+        #[unit = "examples"]
+        #[renamed_to = "examples"]
         problems: Option<usize> = None;
         /// Evaluate before the first step.
         #[change = Resume]
@@ -1072,13 +1077,14 @@ section! {
         /// `--join-file` sets this when it opens the default address to other machines.
         port_fallback: bool = false;
         /// Address at which other machines reach this one, `HOST` or `HOST:PORT`, if `listen` is a wildcard
-        /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run DIR`
+        /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run RUN`
         /// finds it, and to the join file (`tina up --join-file`).
         advertise: Option<String> = None;
         /// Port of the dashboard and of `/metrics` (`docs/reports.md`), on the address of `listen`
         /// and with the same security rules. If the port is in use, any free port is chosen. 0: no
         /// dashboard.
         #[range = 0..=65535]
+        #[renamed_to = "dashboard_port"]
         page_port: u32 = 7460;
         /// Start the learner and rollout.workers on this machine. false: start the learner and the
         /// workers by hand.

@@ -242,7 +242,7 @@ fn a_reward_s_keys_must_fit_its_kind() {
         (vec!["reward.0.pattern=x"], "takes no `pattern`"),
         (
             vec!["reward.0.kind=cosine", "reward.0.ngram=3"],
-            "reward.0.ngram: kind \"cosine\" takes no `ngram`; it takes judge, max_len",
+            "reward.0.ngram: kind \"cosine\" takes no `ngram`; it takes verifier, max_len",
         ),
         (
             vec!["reward.0.kind=regex", "reward.0.pattern=("],
@@ -403,7 +403,7 @@ fn single_values_out_of_range_are_refused() {
         "learner.lr=inf",
         "rollout.workers=[{device='cuda'}]",
         "rollout.slots=0",
-        "eval.problems=101",
+        "eval.examples=101",
         "cluster.listen=localhost",
         "cluster.worker_timeout_s=1",
         "cost.usd_per_hour=-1",

@@ -12,7 +12,7 @@ use itertools::Itertools as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tina_base::RoundId;
-use tina_config::{RunConfig, differing_settings};
+use tina_config::{RunConfig, differing_settings, documented_key};
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
 use tina_results::{
@@ -466,7 +466,8 @@ impl OpenRun {
         let keys = self.config.iter().flat_map(RunConfig::keys);
         keys.map(|key| {
             let value = key.value_without_paths();
-            json!({"key": key.key, "value": value, "default": key.default, "changed": key.changed})
+            let name = documented_key(&key.key);
+            json!({"key": key.key, "name": name, "value": value, "default": key.default, "changed": key.changed})
         })
         .collect()
     }

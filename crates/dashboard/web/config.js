@@ -7,10 +7,10 @@ function config(root, runs) {
   const keys = new Map();
   runs.forEach((run, at) => {
     for (const key of run.about.config) {
-      const known = keys.get(key.key) ?? { default: key.default, values: runs.map(() => null), changed: false };
+      const known = keys.get(key.name) ?? { default: key.default, values: runs.map(() => null), changed: false };
       known.values[at] = key.value;
       known.changed ||= key.changed;
-      keys.set(key.key, known);
+      keys.set(key.name, known);
     }
   });
   const shown = [...keys].filter(([, key]) => !onlyChanged || key.changed);
@@ -20,7 +20,7 @@ function config(root, runs) {
     el(
       'tr',
       {},
-      el('td', {}, el('code', {}, name.replace(/^warmup\./, 'sft.'))),
+      el('td', {}, el('code', {}, name)),
       key.values.map((value) => el('td', {}, el(differ(key) || (!onlyChanged && key.changed) ? 'b' : 'span', {}, value ?? 'unset'))),
       el('td', { class: 'soft' }, key.default ?? ''),
     );

@@ -17,24 +17,24 @@ pub enum ExportError {
     #[error("--adapter {0} is not one of this run's; export it with `tina export {0}`")]
     ForeignAdapter(PathBuf),
     #[error(
-        "--format peft exports an adapter to a folder: --to must be a folder, and --adapter can't be base. \
+        "--format peft exports an adapter to a folder: --out must be a folder, and the adapter can't be base. \
          llama.cpp's convert_lora_to_gguf.py converts that folder to GGUF"
     )]
     NotAnAdapterFolder,
-    #[error("--to must name a file or folder")]
+    #[error("--out must name a file or folder")]
     NoFileName,
-    #[error("{0} already exists; --force overwrites it")]
+    #[error("{0} already exists; --overwrite overwrites it")]
     Exists(PathBuf),
-    #[error("--to {0}: this is the base model, which the adapter needs; export to another place")]
+    #[error("--out {0}: this is the base model, which the adapter needs; export to another place")]
     ReplacesBaseModel(PathBuf),
-    #[error("--to {0}: this is a trained adapter's own folder; export to another place")]
+    #[error("--out {0}: this is a trained adapter's own folder; export to another place")]
     ReplacesAdapter(PathBuf),
-    #[error("--to {0}: this folder has an adapter, which would stay; export to another folder")]
+    #[error("--out {0}: this folder has an adapter, which would stay; export to another folder")]
     FolderHasAdapter(PathBuf),
-    #[error("--to {0}: this folder has a model, which would stay; export to another folder")]
+    #[error("--out {0}: this folder has a model, which would stay; export to another folder")]
     FolderHasModel(PathBuf),
     #[error(
-        "--to {to}: {} would stay from an earlier export and be read with this one; \
+        "--out {to}: {} would stay from an earlier export and be read with this one; \
          delete that first, or export to another folder",
         files.join(", ")
     )]

@@ -14,7 +14,7 @@ use tina_model::{
 use tina_run::{
     folder::ADAPTERS,
     open::{
-        BASE, BaseModel, ModelChoice, Overrides, Run,
+        BaseModel, ModelChoice, Overrides, Run,
         overlap::{EvaluatedPrompts, HELD_OUT},
     },
     provenance::{PROVENANCE_FILE, Provenance},
@@ -54,8 +54,7 @@ impl<'a> ExportSource<'a> {
 
         let mut adapter = None;
         let mut step = Some(0);
-        if name != BASE {
-            let found = run.adapter(name)?;
+        if let Some(found) = run.select_adapter(name, note)? {
             if !found.is_own {
                 return Err(ExportError::ForeignAdapter(found.folder));
             }
@@ -105,7 +104,7 @@ impl<'a> ExportSource<'a> {
         })
     }
 
-    /// Fails if the export would replace something that it is made from, which `--force` doesn't allow.
+    /// Fails if the export would replace something that it is made from, which `--overwrite` doesn't allow.
     pub(crate) fn check_destination(&self) -> Result<(), ExportError> {
         let to = &self.options.to;
         let Ok(destination) = to.canonicalize() else {

@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(names(place.path()), ["out"]);
         let target = ExportTarget::new(&to).unwrap();
         let error = target.check_is_new().unwrap_err().to_string();
-        assert!(error.contains("--force"), "{error}");
+        assert!(error.contains("--overwrite"), "{error}");
         let mode = fs::metadata(&to).unwrap().permissions().mode();
         assert_eq!(mode & 0o500, 0o500, "{mode:o}");
     }

@@ -225,7 +225,7 @@ mod tests {
         let logged = group(&[[Some(0.1), Some(5.0)], [Some(0.1), Some(6.0)]]);
         assert!(!each(&[1.0, 0.0]).has_nonzero_advantage(&logged));
         assert!(each(&[0.0, 1.0]).has_nonzero_advantage(&logged));
-        // With `not_judged = "zero"`, the missing second reward counts as 0.
+        // With `unscored = "zero"`, the missing second reward counts as 0.
         let zero = group(&[[Some(0.1), None], [Some(0.1), Some(6.0)]]);
         assert!(each(&[1.0, 1.0]).has_nonzero_advantage(&zero));
         let alone = group(&[[Some(0.1)], [None]]);

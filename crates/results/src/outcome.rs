@@ -12,7 +12,7 @@ pub const ACCURACY_METRIC: &str = "acc";
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Outcome {
     /// Higher is better, so the value of a penalty is negated.
-    /// An unscored completion has no reward, unless the config says `not_judged = "zero"`.
+    /// An unscored completion has no reward, unless the config says `unscored = "zero"`.
     pub reward: Option<f64>,
     pub is_unscored: bool,
     pub is_correct: bool,

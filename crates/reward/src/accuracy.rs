@@ -16,6 +16,7 @@ section! {
         /// The rule-based verifier that compares the answers. Unset: the general answer verifier
         /// (with `compat`, that of the published code). `boxed` and `numeric` compare like the
         /// rewards of the same name.
+        #[renamed_to = "verifier"]
         judge: Option<VerifierName> = None;
         /// Verify only the text after a marker such as `</think>`. The first listed marker that
         /// occurs in the completion is used, at its last occurrence. If none occurs, the answer is

@@ -19,6 +19,7 @@ section! {
     /// penalised less.
     Cosine {
         /// The verifier that compares the answers, as for `accuracy`.
+        #[renamed_to = "verifier"]
         judge: Option<VerifierName> = None;
         /// Length at which the curve ends. Unset: sampling.max_tokens. With the `compat` values `tina`, `open-r1`
         /// and `open-r1-base` it is in characters, and 1000 if unset.

@@ -25,6 +25,7 @@ macro_rules! l1 {
             $(#[doc = $doc])*
             $kind {
                 /// The verifier that compares the answers, as for `accuracy`.
+                #[renamed_to = "verifier"]
                 judge: Option<VerifierName> = None;
                 /// The requested length. Unset: read from the prompt.
                 #[unit = "tokens"]

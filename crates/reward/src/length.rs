@@ -18,6 +18,7 @@ section! {
     /// Length penalty: completions that are shorter than the others of their group earn more.
     Length {
         /// The verifier that compares the answers, as for `accuracy`.
+        #[renamed_to = "verifier"]
         judge: Option<VerifierName> = None;
         /// Reproduce the scores of this published implementation: `tina`, `open-r1`,
         /// `open-r1-base`.

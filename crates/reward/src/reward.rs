@@ -118,6 +118,7 @@ section! {
         /// program doesn't respond). `skip`: leave the completion out of its group; `zero`: count
         /// the reward as 0; `omit`: sum the other rewards, and skip the completion only if none has
         /// a value, as TRL does for `None`.
+        #[renamed_to = "unscored"]
         not_judged: UnscoredPolicy = UnscoredPolicy::Skip;
         /// The datasets of data.sources to which this reward applies, each by its file name, with
         /// or without the extension. Unset: all of them.
@@ -174,7 +175,7 @@ impl Reward {
             ("kind", self.kind.as_str().into()),
             ("name", self.name.as_str().into()),
             ("weight", self.weight.into()),
-            ("not_judged", self.not_judged.as_str().into()),
+            ("unscored", self.not_judged.as_str().into()),
         ];
         let sources = self.sources.clone().map(|names| ("sources", names.into()));
         let filter = (!self.filter.is_empty()).then(|| ("filter", self.filter.clone().into()));

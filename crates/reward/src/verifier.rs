@@ -10,7 +10,7 @@ use crate::{
 };
 
 choices! {
-    /// A verifier that the `judge` key of a config can select.
+    /// A verifier that the `verifier` key of a config can select.
     VerifierName {
         Boxed = "boxed",
         Numeric = "numeric",

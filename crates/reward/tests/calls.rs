@@ -15,7 +15,7 @@ type TestResult<T> = Result<T, Box<dyn Error>>;
 
 /// Maps the parameter names of the published functions to Tina's config keys.
 const KEYS: [(&str, &str); 13] = [
-    ("judge", "judge"),
+    ("judge", "verifier"),
     ("max_completion_len", "max_len"),
     ("max_len", "max_len"),
     ("max_penalty", "max_penalty"),

@@ -7,6 +7,7 @@ use std::{
     time::SystemTime,
 };
 
+use tina_config::AdapterName;
 use tina_model::ADAPTER_WEIGHTS;
 
 use crate::ApiError;
@@ -14,20 +15,29 @@ use crate::ApiError;
 /// The name of the model without an adapter.
 const BASE: &str = "base";
 
+/// Returns the name under which the API lists an adapter.
+pub(crate) fn model_name(adapter: AdapterName) -> String {
+    match adapter {
+        AdapterName::Step(step) => format!("step-{step}"),
+        _ => adapter.to_string(),
+    }
+}
+
 /// Lists the available model names with their adapter folders. The base model has no folder. The
 /// first entry is the default for requests without a `model`.
 pub(crate) fn list(adapters: Option<&Path>) -> Vec<(String, Option<PathBuf>)> {
     let entries = adapters.into_iter().flat_map(fs::read_dir).flatten();
     let adapter = |entry: DirEntry| {
         let name = entry.file_name().into_string().ok()?;
-        let (place, name) = match (name.as_str(), name.parse::<u64>()) {
-            ("latest", _) => (0, name),
-            ("best", _) => (1, name),
-            (_, Ok(step)) => (step.saturating_add(2), format!("step-{step}")),
-            (other, _) if other.starts_with("improved-") => (u64::MAX, name),
-            _ => return None,
+        let name: AdapterName = name.parse().ok()?;
+        let place = match name {
+            AdapterName::Latest => 0,
+            AdapterName::Best => 1,
+            AdapterName::Step(step) => step.saturating_add(2),
+            AdapterName::Improved(_) => u64::MAX,
+            AdapterName::Base => return None,
         };
-        Some((place, name, Some(entry.path())))
+        Some((place, model_name(name), Some(entry.path())))
     };
     let mut found: Vec<_> = entries.flatten().filter_map(adapter).collect();
     found.sort_unstable();
@@ -55,7 +65,9 @@ pub(crate) fn find(
             ..ApiError::field("model", message)
         }
     };
-    let is_meant = |known: &str| name.is_none_or(|name| name == known);
+    let wanted = name.map(str::parse).transpose().map_err(|_| unknown())?;
+    let wanted = wanted.map(model_name);
+    let is_meant = |known: &str| wanted.as_ref().is_none_or(|wanted| wanted == known);
     let found = all.iter().find(|(known, _)| is_meant(known));
     let (name, folder) = found.ok_or_else(unknown)?;
     // Resolve symbolic links such as `latest` now, so that the request keeps the same adapter even
@@ -119,6 +131,7 @@ mod tests {
         assert_eq!(at(None).unwrap(), "000120");
         assert_eq!(at(Some("best")).unwrap(), "000005");
         assert_eq!(at(Some("step-5")).unwrap(), "000005");
+        assert_eq!(at(Some("5")).unwrap(), "000005");
         assert_eq!(at(Some("base")), None);
         let error = find(Some("../best"), folder).unwrap_err();
         assert_eq!((error.status, error.code), (404, Some("model_not_found")));

@@ -44,7 +44,7 @@ mod translation;
 use std::{path::PathBuf, sync::Arc};
 
 use serde_json::Value;
-use tina_config::RunConfig;
+use tina_config::{AdapterName, RunConfig};
 use tina_data::{QuestionTemplate, ToolList};
 use tina_model::{Decoder, Distribution, TextModel};
 use tina_proto::v1::SamplingParams;
@@ -94,6 +94,8 @@ pub struct ServedModel {
     pub run: Option<FollowedRun>,
     /// The run's `adapters` folder. The run may still be writing to it.
     pub adapters: Option<PathBuf>,
+    /// The adapter for requests without a `model`. `None` selects the latest one.
+    pub default_adapter: Option<AdapterName>,
     /// The prompt template that chat requests apply to user messages. `None` leaves them unchanged.
     pub prompt_template: Option<UserPromptTemplate>,
     /// The collector of user feedback. `None` if a plain model is served rather than a training
@@ -147,6 +149,7 @@ impl ServedModel {
             decoder: Arc::new(decoder),
             run: None,
             adapters: None,
+            default_adapter: None,
             prompt_template: None,
             feedback: None,
             draft_tokens: tina_sampler::speculation::DEFAULT_DRAFT_TOKENS,

@@ -225,7 +225,11 @@ async fn only_json(request: Request, next: Next) -> Result<Response, HttpError> 
 }
 
 async fn models(CurrentApi(api): CurrentApi) -> Response {
-    let known = adapters::list(api.served.adapters.as_deref());
+    let mut known = adapters::list(api.served.adapters.as_deref());
+    // Many clients choose the first model of the list.
+    if let Some(default) = api.served.default_adapter.map(adapters::model_name) {
+        known.sort_by_key(|(name, _)| *name != default);
+    }
     let models: Vec<Value> = known.iter().map(|(name, _)| api.describe(name)).collect();
     json_response(200, &json!({"object": "list", "data": models}))
 }
@@ -316,7 +320,8 @@ async fn admit(
     static REPLIES: AtomicU64 = AtomicU64::new(0);
     let ((plan, writer), (model, adapter)) = parse(api, body, move |body, served| {
         let name = request::Fields(body).get("model")?;
-        let found = adapters::find(name, served.adapters.as_deref())?;
+        let default = served.default_adapter.map(adapters::model_name);
+        let found = adapters::find(name.or(default.as_deref()), served.adapters.as_deref())?;
         Ok((read(body, served)?, found))
     })
     .await?;

@@ -82,6 +82,7 @@ pub(crate) fn served() -> ServedModel {
     let options = LoadOptions::for_sampling(tina_model::Device::Cpu);
     let decoder = Decoder::load(&model.text.config, &*model.weights, &options).unwrap();
     ServedModel {
+        default_adapter: None,
         draft_tokens: tina_sampler::speculation::DEFAULT_DRAFT_TOKENS,
         format: ChatFormat {
             sampling: SamplingParams {

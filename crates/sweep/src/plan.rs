@@ -241,7 +241,7 @@ fn axes(options: &SweepOptions, base: &RunConfig) -> Result<Vec<Axis>, SweepErro
     let mut axes = Vec::new();
     for text in &base.sweep.vary {
         let axis: Axis = text.parse().map_err(SweepError::ConfiguredAxis)?;
-        if options.vary.iter().all(|given| given.key != axis.key) {
+        if options.vary.iter().all(|given| !given.varies(&axis.key)) {
             axes.push(axis);
         }
     }
@@ -252,7 +252,7 @@ fn axes(options: &SweepOptions, base: &RunConfig) -> Result<Vec<Axis>, SweepErro
 
     let set_keys = options.sets.iter().filter_map(|set| set.split_once('='));
     for (key, _) in set_keys {
-        if axes.iter().any(|axis| axis.key == key.trim()) {
+        if axes.iter().any(|axis| axis.varies(key.trim())) {
             return Err(SweepError::SetAndVaried(key.to_owned()));
         }
     }

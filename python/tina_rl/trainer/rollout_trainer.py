@@ -276,7 +276,7 @@ class RolloutTrainer(Trainer):
             self._refuse_added_tokens(set(tokenizer.get_added_vocab().values()) - {tokenizer.pad_token_id})
         self.reward_func_names = function_names(self.reward_funcs)
         rewards = [
-            {"kind": "caller", "name": name, "weight": weight, "not_judged": "omit"}
+            {"kind": "caller", "name": name, "weight": weight, "unscored": "omit"}
             for name, weight in zip(self.reward_func_names, self._weights(), strict=True)
         ]
         # The default is the initial adapter. It is left unset, so that runs of older releases resume with their own.
@@ -325,7 +325,7 @@ class RolloutTrainer(Trainer):
         def write_data(folder: Path, tokenizer: Tokenizer) -> RunPlan:
             episode_tokens = self._episode_tokens() if self._has_episodes else None
             keys = {**self._method_keys(), **self._write_held_out(folder, tokenizer, dataset, episode_tokens)}
-            keys.update({"data.source": folder / "eval.jsonl", "cluster.page_port": 0, "algorithm.max_staleness": 0})
+            keys |= {"data.source": folder / "eval.jsonl", "cluster.dashboard_port": 0, "algorithm.max_staleness": 0}
             return RunPlan(Schedule(1, 1, 1), keys, episode_tokens=episode_tokens)
 
         rows = dict(self._rows)

@@ -31,8 +31,8 @@ pub(super) fn seconds_per_step(file: &Path, config: &RunConfig) -> Result<f64, F
         ),
         format!("run.steps={STEPS}"),
         format!("sft.steps={sft_steps}"),
-        "sft.ramp_steps=0".to_owned(),
-        "eval.problems=1".to_owned(),
+        "sft.warmup_steps=0".to_owned(),
+        "eval.examples=1".to_owned(),
         "eval.patience=0".to_owned(),
     ];
     let mut command = tina_base::executable::own_command()?;

@@ -12,6 +12,7 @@ use crate::{Failure, arguments};
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of the run, e.g. runs/quickstart, or its name under runs/
+    #[arg(value_parser = arguments::whole_run())]
     run: PathBuf,
     /// File to write [default: report.html in the run's folder]
     #[arg(long, value_name = "FILE")]

@@ -1,69 +1,114 @@
 //! The option `--from RUN@STEP`: finds the parent, and names the fork.
 
 use std::{
+    fmt,
     path::{Path, PathBuf},
-    str::FromStr,
 };
 
 use tina_base::shell;
-use tina_config::RunConfig;
+use tina_config::{AdapterName, RunConfig, RunReference};
 use tina_proto::v1::NoSignal;
 use tina_results::summary::has_stopped_improving;
 use tina_run::{
-    EndReason, attempt::end_reason, folder::JOURNAL_FILE, fork::ForkSource, journal::JournalReader,
+    EndReason,
+    attempt::end_reason,
+    folder::JOURNAL_FILE,
+    fork::ForkSource,
+    journal::JournalReader,
+    open::{describe_step, find_step},
 };
 
-use crate::{Failure, invocation};
+use crate::{Failure, arguments::UsageError, invocation};
 
-/// The value of `--from`.
-#[derive(Clone, Debug)]
+/// The value of `--from`. The parent may be absent until it is restored, or if the fork is resumed.
 pub(super) struct ForkArgument {
-    /// A run's folder, or its name in `run.dir`.
-    run: PathBuf,
-    step: u64,
-}
-
-impl FromStr for ForkArgument {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text.rsplit_once('@').filter(|(run, _)| !run.is_empty());
-        let (run, step) = parts
-            .and_then(|(run, step)| Some((run.into(), step.parse().ok()?)))
-            .ok_or("expected a run and the number of a step, such as runs/NAME@120")?;
-        Ok(Self { run, step })
-    }
+    folder: PathBuf,
+    adapter: AdapterName,
 }
 
 impl ForkArgument {
-    pub(super) fn locate(&self, config: &RunConfig) -> ForkSource {
-        let is_name = self.run.file_name() == Some(self.run.as_os_str());
-        let folder = if is_name && !self.run.join(JOURNAL_FILE).exists() {
-            PathBuf::from(&config.run.dir).join(&self.run)
-        } else {
-            self.run.clone()
-        };
-        ForkSource {
-            folder,
-            step: self.step,
-        }
+    pub(super) fn parse(argument: &Path, config: &RunConfig) -> Result<Self, UsageError> {
+        let reference =
+            RunReference::parse(argument, |run| has_journal(&parent_folder(run, config)))
+                .map_err(|error| UsageError(format!("--from {}: {error}", argument.display())))?;
+        Ok(Self {
+            folder: parent_folder(&reference.path, config),
+            adapter: reference.adapter.unwrap_or(AdapterName::Latest),
+        })
     }
+
+    /// Finds the step in the parent, and says which it is.
+    pub(super) fn resolve(&self) -> Result<ForkSource, Failure> {
+        let Some(journal) = JournalReader::open(&self.folder.join(JOURNAL_FILE))? else {
+            return Err(format!(
+                "--from {self}: there is no run in that folder; name one such as runs/NAME@STEP"
+            )
+            .into());
+        };
+        let done = journal.steps_done()?;
+        let step = find_step(&self.folder, self.adapter, done)
+            .map_err(|error| format!("--from {error}"))?;
+
+        eprintln!(
+            "{}",
+            describe_step(&self.folder, self.adapter, step, Some(done))
+        );
+        Ok(ForkSource {
+            folder: self.folder.clone(),
+            step,
+        })
+    }
+
+    fn name(&self) -> String {
+        tina_run::fork::parent_name(&self.folder)
+    }
+
+    /// `best` and `latest` move while the parent trains, so they may have meant any step.
+    fn may_mean(&self, step: u64) -> bool {
+        [
+            AdapterName::Step(step),
+            AdapterName::Best,
+            AdapterName::Latest,
+        ]
+        .contains(&self.adapter)
+    }
+}
+
+impl fmt::Display for ForkArgument {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}@{}", self.folder.display(), self.adapter)
+    }
+}
+
+/// Resolves a folder, or a name in `run.dir`, such as that of a run or `SWEEP/MEMBER`.
+fn parent_folder(run: &Path, config: &RunConfig) -> PathBuf {
+    let in_run_dir = Path::new(&config.run.dir).join(run);
+    let is_name = run.file_name() == Some(run.as_os_str());
+    if !has_journal(run) && (is_name || has_journal(&in_run_dir)) {
+        in_run_dir
+    } else {
+        run.to_owned()
+    }
+}
+
+fn has_journal(folder: &Path) -> bool {
+    folder.join(JOURNAL_FILE).exists()
 }
 
 /// Returns an override that names the fork `PARENT-from-STEP`, if the config has the name of the parent
 /// or of a run that the parent was forked from. The name doesn't depend on what exists, so the same
-/// command with `--resume` finds the fork again.
-pub(super) fn name_override(source: &ForkSource, config: &RunConfig) -> Option<String> {
+/// command with `--resume` finds the fork again. That is also why `best` and `latest` stay words in it.
+pub(super) fn name_override(source: &ForkArgument, config: &RunConfig) -> Option<String> {
     let parent = source.name();
     let name = &config.run.name;
     let is_taken = parent == *name || parent.starts_with(&format!("{name}-from-"));
-    let own_name = format!("{parent}-from-{}", source.step);
+    let own_name = format!("{parent}-from-{}", source.adapter);
     is_taken.then(|| format!("run.name={}", toml::Value::from(own_name)))
 }
 
 /// Downloads the parent from `run.store`, if this machine doesn't have it.
 pub(super) async fn restore_parent(
-    source: &ForkSource,
+    source: &ForkArgument,
     config: &RunConfig,
     notify: impl Fn(&str),
 ) -> Result<(), Failure> {
@@ -77,12 +122,12 @@ pub(super) async fn restore_parent(
 }
 
 /// Fails if the run that is resumed isn't the fork that `--from` describes.
-pub(super) fn check_resumed(source: &ForkSource, run_dir: &Path) -> Result<(), Failure> {
+pub(super) fn check_resumed(source: &ForkArgument, run_dir: &Path) -> Result<(), Failure> {
     let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
         return Ok(());
     };
     let point = journal.forks()?.pop();
-    if point.is_some_and(|point| point.parent == source.name() && point.step == source.step) {
+    if point.is_some_and(|point| point.parent == source.name() && source.may_mean(point.step)) {
         return Ok(());
     }
     Err(format!(

@@ -159,9 +159,9 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
     println!(
         "The adapter, in PEFT's format: {adapter}\n\
          View the run in a browser:\n  {tina} show {run}\n\
-         Chat with the trained model:\n  {tina} sample --run {run} \"{question}\"\n\
+         Chat with the trained model:\n  {tina} sample {run} \"{question}\"\n\
          Serve it, for a browser and via the OpenAI API:\n  {tina} serve {run}\n\
-         Export it for transformers and vLLM (or to a .gguf file, for llama.cpp and Ollama):\n  {tina} export {run} --to {merged}"
+         Export it for transformers and vLLM (or to a .gguf file, for llama.cpp and Ollama):\n  {tina} export {run} --out {merged}"
     );
 }
 

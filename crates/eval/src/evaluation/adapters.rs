@@ -1,14 +1,14 @@
-//! Finds the adapters to evaluate: the base model, a step of the run, `best`, `latest`, or a folder.
+//! Finds the adapters to evaluate: the base model, those of this run or of others, and folders.
 
 use std::path::Path;
 
 use tina_base::{Version, digest::sha256};
-use tina_config::RunConfig;
+use tina_config::{AdapterName, RunConfig, UnknownAdapter};
 use tina_coordinator::evaluation::{FixedPolicy, Weights, WeightsError, base_adapter};
 use tina_model::{
     ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError,
 };
-use tina_run::open::{BASE, Run, RunAdapter, RunError, find_adapter};
+use tina_run::open::{BASE, Overrides, Run, RunAdapter, RunError, find_adapter, locate_run};
 
 use crate::EvalError;
 
@@ -21,9 +21,13 @@ pub enum AdapterError {
     #[error(transparent)]
     Lookup(#[from] RunError),
     #[error(transparent)]
+    Name(#[from] UnknownAdapter),
+    #[error(transparent)]
     Model(#[from] ModelError),
     #[error(transparent)]
     Weights(#[from] WeightsError),
+    #[error("an evaluation has only one base model; write `base`")]
+    OtherBaseModel,
 }
 
 fn adapter_error(name: &str, source: impl Into<AdapterError>) -> EvalError {
@@ -39,18 +43,46 @@ pub(super) fn find(
     wanted: &[String],
     config: &RunConfig,
     run: Option<&Run>,
+    announce: &dyn Fn(String),
 ) -> Result<Vec<NamedAdapter>, EvalError> {
     let mut found = Vec::new();
     for name in wanted {
-        let adapter = (name != BASE).then(|| match run {
-            Some(run) => run.adapter(name),
-            None => find_adapter(name, &config.run_dir()),
-        });
-        let adapter = adapter.transpose();
+        let adapter = find_one(name, config, run, announce);
         let adapter = adapter.map_err(|error| adapter_error(name, error))?;
         found.push((name.clone(), adapter));
     }
     Ok(found)
+}
+
+fn find_one(
+    name: &str,
+    config: &RunConfig,
+    run: Option<&Run>,
+    announce: &dyn Fn(String),
+) -> Result<Option<RunAdapter>, AdapterError> {
+    if name == BASE {
+        return Ok(None);
+    }
+
+    let mut name = name.to_owned();
+    let reference = locate_run(Path::new(&name))?;
+    let is_adapter =
+        name.parse::<AdapterName>().is_ok() || Path::new(&name).join(ADAPTER_WEIGHTS).exists();
+    if !is_adapter && (reference.adapter.is_some() || Run::exists(&reference.path)) {
+        let other = Run::open(&reference.path, Overrides::default())?;
+        let wanted = reference.adapter.unwrap_or(AdapterName::Best);
+        let adapter = other.select_adapter(&wanted.to_string(), announce)?;
+        name = adapter
+            .ok_or(AdapterError::OtherBaseModel)?
+            .folder
+            .display()
+            .to_string();
+    }
+
+    Ok(match run {
+        Some(run) => run.select_adapter(&name, announce)?,
+        None => Some(find_adapter(&name, &config.run_dir())?),
+    })
 }
 
 /// Returns the adapters in order, each with its display name. An adapter requested under two names

@@ -28,9 +28,11 @@ pub struct EvaluationOptions {
     pub suite_dir: Option<PathBuf>,
     /// Whether to download missing suites from the Hugging Face Hub.
     pub download: bool,
-    /// The adapters to evaluate. Each entry is `base`, a step of the run, `best`, `latest`, or a
-    /// directory in PEFT format.
+    /// The adapters to evaluate. Each entry is `base`, a step of the run, `best`, `latest`,
+    /// another run as `RUN@ADAPTER`, or a directory in PEFT format.
     pub adapters: Vec<String>,
+    /// Receives a line for each adapter of a run, which says what step its name stands for.
+    pub announce: fn(String),
     /// The number of completions per example.
     pub samples: u32,
     /// A temperature of 0 selects greedy decoding.

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use tina_base::digest::{hex, sha256};
+use tina_config::Spelling;
 use tina_coordinator::evaluation::{EvaluationRun, FixedPolicy};
 use tina_run::{
     folder::{EVALUATIONS, JOURNAL_FILE},
@@ -47,7 +48,9 @@ pub(super) fn fingerprint<'a>(
 
     let rewards = run.reward.iter().map(|reward| {
         let keys = reward.entries().into_iter();
-        Value::Table(keys.map(|(key, value)| (key.to_owned(), value)).collect())
+        let stored =
+            keys.map(|(key, value)| (Spelling::Stored.key("reward", key).to_owned(), value));
+        Value::Table(stored.collect())
     });
     let rewards = ("rewards", Value::Array(rewards.collect()));
     // These keys are left out by default, so that stored evaluations keep their fingerprints.

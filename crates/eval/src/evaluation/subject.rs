@@ -40,7 +40,7 @@ impl Subject {
             None => Run::of_config(&options.config)?,
         };
         let config = run.as_ref().map_or(&options.config, Run::config).clone();
-        let adapters = adapters::find(&options.adapters, &config, run.as_ref())?;
+        let adapters = adapters::find(&options.adapters, &config, run.as_ref(), &options.announce)?;
         // A config's model has to be that of the run only if one of the run's adapters is evaluated.
         let mut found = adapters.iter().flat_map(|(_, adapter)| adapter);
         let is_of_run = options.run.is_some() || found.any(|adapter| adapter.is_own);

@@ -2,7 +2,7 @@
 //!
 //! No rule can know which setting or warning qualifies a figure, so the card has them all.
 
-use tina_config::{RunConfig, SettingChange, with_documented_section};
+use tina_config::{RunConfig, SettingChange, documented_key};
 use tina_results::advice::notes::{Audience, LOOK_BACK, notes_for};
 use tina_run::{journal::JournalReader, settings_history::SettingsHistory};
 
@@ -28,9 +28,8 @@ const MAX_VALUE_CHARACTERS: usize = 200;
 pub(super) fn settings(config: &RunConfig) -> String {
     let mut lines = Vec::new();
     for set in config.keys().into_iter().filter(|set| set.changed) {
-        let key = with_documented_section(&format!("{}=", set.key));
-        let key = key.trim_end_matches('=');
-        if is_public(key) {
+        let key = documented_key(&set.key);
+        if is_public(&key) {
             lines.push(format!("{key} = {}", shortened(&set.value_without_paths())));
         }
     }

@@ -144,7 +144,7 @@ impl ModelCard<'_> {
         if self.form == ExportKind::Adapter {
             if self.repository().is_none() {
                 text = format!(
-                    "Export the base model to a folder first: `tina export {} --adapter base --to base`. llama.cpp's \
+                    "Export the base model to a folder first: `tina export {}@base --out base`. llama.cpp's \
                      `convert_lora_to_gguf.py` reads it with `--base base`.\n\n",
                     self.config.run.name
                 );

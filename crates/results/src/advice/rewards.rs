@@ -240,7 +240,7 @@ pub(super) fn unscored_advice(history: &History<'_>) -> String {
         _ => "The dashboard shows the reason for each completion.".to_owned(),
     };
     if rewards.len() > 1 {
-        advice += " If each reward scores only some rows, set its not_judged = \"zero\" or \"omit\", or \
+        advice += " If each reward scores only some rows, set its unscored = \"zero\" or \"omit\", or \
                    its sources.";
     }
 

@@ -28,12 +28,16 @@ pub struct ForkSource {
     pub step: u64,
 }
 
+/// Returns the name of the run in `folder`, which may have been deleted.
+pub fn parent_name(folder: &Path) -> String {
+    let folder = std::path::absolute(folder).unwrap_or_default();
+    let name = folder.file_name().unwrap_or_default();
+    name.to_string_lossy().into_owned()
+}
+
 impl ForkSource {
-    /// Returns the parent's name. It doesn't need the parent's folder, which may have been deleted.
     pub fn name(&self) -> String {
-        let folder = std::path::absolute(&self.folder).unwrap_or_default();
-        let name = folder.file_name().unwrap_or_default();
-        name.to_string_lossy().into_owned()
+        parent_name(&self.folder)
     }
 
     /// Opens the parent's journal, and checks that it has the step.

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use toml::{Table, Value};
 
 use tina_config::{
-    ChangeRule, FILE_KEYS, RunConfig, SettingChange, change_rule, migrate_stored, retain_keys,
-    stored_section_name, value_at, with_documented_section,
+    ChangeRule, FILE_KEYS, RunConfig, SettingChange, change_rule, documented_key, migrate_stored,
+    retain_keys, stored_key, value_at,
 };
 
 /// This entry lists the keys that were unset. A key that has no value and isn't listed is unknown to
@@ -21,9 +21,9 @@ pub fn from_config(config: &RunConfig) -> String {
         if *section == "reward" {
             // The last index is that of a reward which may be added.
             let indices = 0..=config.reward.len();
-            unset.extend(indices.map(|index| format!("reward.{index}.{}", key.name)));
+            unset.extend(indices.map(|index| format!("reward.{index}.{}", key.stored_name)));
         } else {
-            unset.insert(format!("{}.{}", stored_section_name(section), key.name));
+            unset.insert(stored_key(&format!("{section}.{}", key.name)));
         }
     }
 
@@ -54,8 +54,7 @@ fn is_free(path: &str) -> bool {
 /// Whether a resumed run is refused if it changes `key`, other than by moving a file.
 pub fn is_in_fingerprint(fingerprint: &str, key: &str) -> bool {
     let mut table: Table = fingerprint.parse().unwrap_or_default();
-    let (section, name) = key.split_once('.').unwrap_or_default();
-    let key = format!("{}.{name}", stored_section_name(section));
+    let key = stored_key(key);
     take_unset(&mut table).contains(&key) || value_at(&table, &key).is_some()
 }
 
@@ -110,7 +109,7 @@ pub(super) fn differences(was: &str, is: &str) -> Vec<SettingChange> {
 
 fn added(key: &str, value: &Value) -> SettingChange {
     SettingChange {
-        key: with_documented_section(key),
+        key: documented_key(key),
         was: "unset".to_owned(),
         is: value.to_string(),
     }
@@ -154,7 +153,7 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<SettingCha
                 || path == "algorithm.advantage_path")
                 && is_same_file_name(was, is) => {}
         (was, is) if Some(was) != is => out.push(SettingChange {
-            key: with_documented_section(path),
+            key: documented_key(path),
             was: was.to_string(),
             is: is.map_or("unset".into(), Value::to_string),
         }),

@@ -6,6 +6,7 @@ use std::{
 };
 
 use tina_base::digest::sha256;
+use tina_config::AdapterName;
 use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig};
 
 use crate::{
@@ -28,7 +29,7 @@ pub struct RunAdapter {
 }
 
 impl Run {
-    /// Finds an adapter by a step number, `best`, `latest`, `improved-N` or a path.
+    /// Finds an adapter by its [`AdapterName`] or its path.
     pub fn adapter(&self, name: &str) -> Result<RunAdapter, RunError> {
         let adapter = find_adapter(name, &self.folder)?;
         let (Some(journal), true) = (&self.journal, adapter.is_own) else {
@@ -114,10 +115,11 @@ pub fn find_adapter(name: &str, run_dir: &Path) -> Result<RunAdapter, RunError> 
 fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
     let has_weights = |folder: &PathBuf| folder.join(ADAPTER_WEIGHTS).is_file();
     let adapters = run.join(ADAPTERS);
-    let of_run = adapters.join(match name.parse::<u64>() {
-        Ok(step) => format!("{step:06}"),
-        Err(_) => name.to_owned(),
-    });
+    let named = name
+        .parse::<AdapterName>()
+        .ok()
+        .and_then(|name| name.folder_in(run));
+    let of_run = named.unwrap_or_else(|| adapters.join(name));
     // Whoever opens a path explains what is missing there, or how to convert what it has.
     let is_path = name.contains('/') || Path::new(name).join(ADAPTER_CONFIG).is_file();
     if is_path && !has_weights(&of_run) {

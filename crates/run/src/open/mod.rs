@@ -2,6 +2,7 @@
 //! format, its adapters and its held-out examples. Each is checked against what the run recorded, so
 //! that a command never mixes a run with files that have changed since. All functions block.
 //!
+//! - `reference` finds the run and the adapter that `RUN@ADAPTER` names.
 //! - `config` loads a run's config, wherever its folder is now.
 //! - `origin` is what a run records when it starts, with the commits of `hub_commits`.
 //! - `base_model` verifies the weights and the tokenizer, `adapters` finds and verifies adapters,
@@ -17,6 +18,7 @@ mod held_out;
 mod hub_commits;
 mod origin;
 pub mod overlap;
+mod reference;
 
 use std::path::{Path, PathBuf};
 
@@ -31,6 +33,7 @@ pub use self::{
     config::{check_config, follow_moved_run, load_stored_config, owning_run, parse_config},
     hub_commits::HubCommits,
     origin::{ChangedInput, Origin, RunRecord, chat_template, local_model_digest},
+    reference::{describe_step, find_step, locate_run, run_folder},
 };
 use crate::{
     RunIdentity,

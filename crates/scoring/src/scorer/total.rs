@@ -17,7 +17,7 @@ pub struct RewardTotal {
 
 impl Scorer {
     /// Computes the weighted sum of the rewards. A pending group-level reward counts as 0. A reward
-    /// without a value is handled as its `not_judged` says, except that one with weight 0 never
+    /// without a value is handled as its `unscored` says, except that one with weight 0 never
     /// makes the completion unscored.
     pub fn total(&self, rewards: &[RewardValue]) -> RewardTotal {
         if let Some(score) = benchmark_score(rewards) {

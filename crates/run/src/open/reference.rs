@@ -1,0 +1,121 @@
+//! Finds the run that a command's argument names, and tells the user which of its adapters is used.
+
+use std::path::{Path, PathBuf};
+
+use tina_base::shell;
+use tina_config::{AdapterName, RunReference, UnknownAdapter};
+
+use crate::{
+    folder::JOURNAL_FILE,
+    open::{BASE, Run, RunAdapter, RunError, find_adapter},
+};
+
+/// The default of `run.dir`, the folder that contains all runs.
+const RUNS: &str = "runs";
+
+/// Resolves a path, or the name of a run under `runs/`.
+pub fn run_folder(run: &Path) -> PathBuf {
+    let kept = Path::new(RUNS).join(run);
+    // A sweep, or a run that is still starting, has no journal.
+    let is_only_match = !run.exists() && kept.is_dir();
+    if is_only_match || !run.join(JOURNAL_FILE).exists() && kept.join(JOURNAL_FILE).exists() {
+        kept
+    } else {
+        run.to_owned()
+    }
+}
+
+/// Parses `RUN` or `RUN@ADAPTER`, and resolves the run with [`run_folder`].
+pub fn locate_run(argument: &Path) -> Result<RunReference, UnknownAdapter> {
+    let mut reference = RunReference::parse(argument, |path| run_folder(path).exists())?;
+    reference.path = run_folder(&reference.path);
+    Ok(reference)
+}
+
+/// Returns the step of the journal that `name` stands for. Its adapter needn't be on disk.
+pub fn find_step(run_dir: &Path, name: AdapterName, steps_done: u64) -> Result<u64, RunError> {
+    let is_improved = find_adapter(&name.to_string(), run_dir)
+        .is_ok_and(|found| found.is_own && found.step.is_none());
+    let step = match name {
+        AdapterName::Step(step) => Some(step),
+        AdapterName::Best => find_adapter("best", run_dir)?.step,
+        AdapterName::Latest if !is_improved => Some(steps_done),
+        AdapterName::Latest | AdapterName::Base | AdapterName::Improved(_) => None,
+    };
+
+    let reason = match step {
+        Some(step) if step <= steps_done => return Ok(step),
+        Some(_) => format!("that run's last step is {steps_done}"),
+        None if is_improved => {
+            format!("`tina improve` trained this adapter; name a step up to {steps_done}")
+        }
+        None => format!("this is not a step of the run; name one up to {steps_done}"),
+    };
+    Err(RunError::Other(format!(
+        "{}@{name}: {reason}",
+        run_dir.display()
+    )))
+}
+
+/// Returns the line that says which step `name` stands for. Commands have different defaults, so it
+/// also points out if `latest` isn't the best.
+pub fn describe_step(
+    run_dir: &Path,
+    name: AdapterName,
+    step: u64,
+    steps_done: Option<u64>,
+) -> String {
+    let mut meaning = format!("step {step}");
+    if let Some(done) = steps_done {
+        // A live run may have saved an adapter since its journal was opened.
+        meaning += &format!(" of {}", done.max(step));
+    }
+    if name == AdapterName::Latest
+        && let Some(best) = find_adapter("best", run_dir)
+            .ok()
+            .and_then(|best| best.step)
+        && best != step
+    {
+        meaning += &format!(" (best is step {best})");
+    }
+    describe(run_dir, name, &meaning)
+}
+
+fn describe(run_dir: &Path, name: AdapterName, meaning: &str) -> String {
+    format!(
+        "using {}@{name}: {meaning}",
+        shell::short_path(run_dir).display()
+    )
+}
+
+impl Run {
+    /// Works like [`Run::adapter`], and gives `announce` a line that says what the name stands for.
+    /// Returns `None` for the base model.
+    pub fn select_adapter(
+        &self,
+        name: &str,
+        announce: &dyn Fn(String),
+    ) -> Result<Option<RunAdapter>, RunError> {
+        if name == BASE {
+            announce(describe(&self.folder, AdapterName::Base, "the base model"));
+            return Ok(None);
+        }
+
+        let adapter = self.adapter(name)?;
+        // A path needs no explanation.
+        let (Ok(name), true) = (name.parse(), adapter.is_own) else {
+            return Ok(Some(adapter));
+        };
+        if let Some(step) = adapter.step {
+            let steps_done = self
+                .journal()
+                .map(|journal| journal.steps_done())
+                .transpose()?;
+            announce(describe_step(&self.folder, name, step, steps_done));
+        } else {
+            let folder = adapter.folder.file_name().unwrap_or_default();
+            announce(describe(&self.folder, name, &folder.to_string_lossy()));
+        }
+        Ok(Some(adapter))
+    }
+}

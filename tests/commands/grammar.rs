@@ -1,0 +1,205 @@
+//! Tests that all commands name runs, adapters and keys alike, and that near misses get a hint.
+
+use std::{fs, os::unix::fs::symlink};
+
+use serde_json::json;
+
+use crate::{
+    compatibility::server::Server,
+    fixtures::{Bench, Ended},
+};
+
+const TRAIN: &str = "train run.toml --set run.name=r --set run.steps=3 --set run.keep_every=1 \
+    --set algorithm.prompts_per_step=3 --set cluster.dashboard_port=0";
+
+fn expect(bench: &Bench, line: &str, status: i32, words: &str) -> Ended {
+    let ended = bench.run(&Vec::from_iter(line.split_whitespace()));
+    assert_eq!(ended.status, Some(status), "{line}: {}", ended.stderr);
+    assert!(ended.stderr.contains(words), "{line}: {}", ended.stderr);
+    ended
+}
+
+fn make_best(bench: &Bench, folder: &str) {
+    let link = bench.path("runs/r/adapters/best");
+    fs::remove_file(&link).unwrap();
+    symlink(folder, link).unwrap();
+}
+
+/// The run `r` has three steps, of which the second is its best.
+fn trained() -> Bench {
+    let bench = Bench::new();
+    expect(&bench, TRAIN, 0, "");
+    make_best(&bench, "000002");
+    bench
+}
+
+#[test]
+fn every_spelling_of_an_adapter_loads_the_same_weights() {
+    let bench = trained();
+    fs::write(bench.path("text"), r#"{"text": "say 1"}"#).unwrap();
+    bench.copy("runs/r", "runs/r@1");
+    let logprobs = |model: &str| expect(&bench, &format!("logprobs {model} text"), 0, "").stdout;
+
+    let mut seen = Vec::new();
+    for spellings in [
+        &["--model model", "model", "r@base"][..],
+        &["--run r", "r", "runs/r@latest", "r@1"],
+        &[
+            "--adapter runs/r/adapters/000002",
+            "r@best",
+            "r@step-2",
+            "r@1@2",
+            "--run r --adapter 2",
+            "--adapter r@2",
+        ],
+    ] {
+        let expected = logprobs(spellings[0]);
+        for spelling in &spellings[1..] {
+            assert_eq!(logprobs(spelling), expected, "{spelling}");
+        }
+        assert!(!seen.contains(&expected), "{spellings:?}");
+        seen.push(expected);
+    }
+}
+
+#[test]
+fn commands_say_which_step_they_take() {
+    let bench = trained();
+    bench.copy("runs/r", "runs/other");
+    for (line, meaning) in [
+        (
+            "sample r hi --max-tokens 1",
+            "r@latest: step 3 of 3 (best is step 2)",
+        ),
+        (
+            "sample r --adapter best hi --max-tokens 1",
+            "r@best: step 2 of 3",
+        ),
+        (
+            "sample r@1 --model model hi --max-tokens 1",
+            "r@1: step 1 of 3",
+        ),
+        ("export r --out merged", "r@best: step 2 of 3"),
+        (
+            "export r@step-1 --out merged --overwrite",
+            "r@1: step 1 of 3",
+        ),
+        ("eval r@1 --json", "r@1: step 1 of 3"),
+        (
+            "eval r --adapter step-1,other@best",
+            "other@best: step 2 of 3",
+        ),
+        ("run rollouts r@best", "r@best: step 2 of 3"),
+    ] {
+        let ended = expect(&bench, line, 0, &format!("using runs/{meaning}\n"));
+        assert!(!ended.stdout.contains("using runs/"), "{line}");
+    }
+
+    for (line, status, words) in [
+        ("sample r@last hi", 2, "`last` names no adapter"),
+        ("sample r@9 hi", 1, "steps [1, 2, 3]"),
+        ("sample r@1 --adapter 2 hi", 2, "already names an adapter"),
+        (
+            "export r@1 --adapter 2 --out x",
+            2,
+            "already names an adapter",
+        ),
+        ("eval r@1 --adapter 2", 2, "already names an adapter"),
+        ("sample model@best hi", 1, "model is not a run"),
+        ("status r@best", 2, "takes a whole run"),
+        ("run rollouts r@base", 1, "not a step"),
+        ("up runs/r --resume", 1, "give runs/r/config.toml"),
+    ] {
+        expect(&bench, line, status, words);
+    }
+}
+
+#[test]
+fn the_server_s_default_is_the_named_adapter() {
+    let bench = trained();
+    let server = Server::start(&bench, &["serve", "r@1", "--listen", "127.0.0.1:0"]);
+    let mut request = json!({"prompt": "say 1", "max_tokens": 1});
+    assert_eq!(
+        server.post("/v1/completions", &request).json()["model"],
+        "step-1"
+    );
+    request["model"] = "2".into();
+    assert_eq!(
+        server.post("/v1/completions", &request).json()["model"],
+        "step-2"
+    );
+}
+
+#[test]
+fn a_fork_from_the_best_step_resumes_after_the_best_has_moved() {
+    let bench = trained();
+    let fork = format!("{TRAIN} --from r@best");
+    expect(&bench, &fork, 0, "using runs/r@best: step 2 of 3");
+    assert_eq!(bench.final_adapter("r-from-best"), bench.final_adapter("r"));
+
+    make_best(&bench, "000001");
+    expect(&bench, &format!("{fork} --resume --set run.steps=4"), 0, "");
+    assert_eq!(bench.steps("r-from-best").len(), 4);
+}
+
+#[test]
+fn a_resumed_run_compares_a_key_under_either_name() {
+    let bench = Bench::new();
+    expect(
+        &bench,
+        &format!("{TRAIN} --set reward.0.not_judged=zero --stop-after 2"),
+        0,
+        "",
+    );
+    for (set, status, words) in [
+        (
+            "reward.0.unscored=omit",
+            1,
+            r#"reward.0.unscored: was "zero", is "omit""#,
+        ),
+        ("reward.0.unscored=zero", 0, ""),
+    ] {
+        expect(
+            &bench,
+            &format!("{TRAIN} --resume --set {set}"),
+            status,
+            words,
+        );
+    }
+}
+
+#[test]
+fn check_prints_the_config_with_documented_names() {
+    let bench = Bench::new();
+    let line =
+        "check run.toml --json --device cuda:1 --set run.name=r --set lora.init_from=runs/a@step-7";
+    let config = &expect(&bench, line, 0, "").summary()["config"];
+    assert_eq!(config["eval"]["examples"], 4);
+    assert_eq!(config["learner"]["device"], "cuda:1");
+    let adapter = config["lora"]["init_from"].as_str().unwrap();
+    assert!(adapter.ends_with("/runs/a/adapters/000007"), "{adapter}");
+}
+
+#[test]
+fn a_near_miss_names_what_works() {
+    let bench = Bench::new();
+    for (line, words) in [
+        ("run run.toml", "`tina up CONFIG`"),
+        ("run reprot r", "'report'"),
+        ("stop r", "`tina control stop RUN`"),
+        ("chat r", "`tina sample RUN`"),
+        (
+            "train run.toml --learning-rate=1",
+            "`--set learner.lr=VALUE`",
+        ),
+        ("up run.toml --model m", "`--set model.source=VALUE`"),
+        ("up run.toml --force", "`--overwrite`"),
+        ("sample hi", "`hi` is not a run or a model"),
+        ("sample", "give a run or a model"),
+    ] {
+        expect(&bench, line, 2, words);
+    }
+
+    let both = "drive run.toml --set eval.problems=1 --set eval.examples=2";
+    expect(&bench, both, 1, "names of the same key");
+}
