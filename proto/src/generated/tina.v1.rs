@@ -3,7 +3,7 @@
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PolicyVersion {
-    /// Optimiser updates applied so far; 0 is the freshly initialised adapter.
+    /// Training steps completed to date; 0 is the freshly initialised adapter.
     #[prost(uint64, tag = "1")]
     pub step: u64,
     /// SHA-256 (32 bytes) of the adapter's safetensors file.
@@ -988,8 +988,8 @@ pub mod learner_command {
 pub struct LearnerWelcome {
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<RunSpec>,
-    /// The newest version the coordinator has recorded; the learner resumes from its checkpoint of
-    /// that step or the one before. No version: a new run.
+    /// The coordinator's newest version. The learner resumes from its newest usable checkpoint,
+    /// and replays any later steps. A new run has no version.
     #[prost(message, optional, tag = "2")]
     pub resume: ::core::option::Option<PolicyVersion>,
     #[prost(uint32, tag = "3")]
