@@ -13,7 +13,9 @@ def export_merged(
     adapter: Path, target: Path, *options: str | Path, variables: Mapping[str, str] | None = None
 ) -> None:
     """Writes the merged model, and warns if rounding has spoiled the adapter's update."""
-    (report,) = query_command("export", adapter, "--out", target, "--overwrite", "--json", *options, variables=variables)
+    (report,) = query_command(
+        "export", adapter, "--out", target, "--overwrite", "--json", *options, variables=variables
+    )
     if not report["lossy"]:
         return
     remedy = f"Save it as {report['suggested_dtype']!r}" if report["suggested_dtype"] else "Save the adapter unmerged"
