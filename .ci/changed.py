@@ -35,7 +35,7 @@ END_TO_END_TESTS = {
     "commands::check::": "cli/* crates/eval/*",
     "commands::eval::": "crates/eval/*",
     "commands::export::": "crates/export/*",
-    "commands::improve::": "cli/*improve*",
+    "commands::improve::": "cli/*improve* crates/improve/*",
     "commands::init::": "cli/*init* crates/detect/*",
     "commands::monitoring::": "crates/dashboard/* crates/results/*",
     "commands::reward::": "crates/reward/* crates/verifier/* crates/scoring/*",
@@ -61,7 +61,7 @@ SCRIPTS = {
     ".ci/kernels --check": "*.cu *.cuh *.ptx .ci/kernels",
     ".ci/deny": "*Cargo.toml Cargo.lock deny.toml .ci/deny",
     CHECK_REFERENCES: "cli/* proto/* docs/commands.md docs/metrics.md .ci/metrics.ini .ci/references",
-    ".ci/python": "python/* bench/figures/* .ci/* .github/workflows/ci.yml",
+    ".ci/python": "python/* bench/figures/* bench/results/* .ci/* .github/workflows/ci.yml",
     ".ci/torch": "crates/torch/* crates/model/src/torch/* python/tests/with_torch/* tests/*/torch.rs .ci/*torch*",
 }
 LINUX_SCRIPTS = {".ci/scripts", ".ci/kernels --check", ".ci/torch"}
@@ -226,6 +226,7 @@ def run(plan: Plan, workspace: Workspace) -> None:
     step("cargo", "fmt", "--all", "--check")
     # Any file can mention a page or be the target of a link.
     step(".ci/docs", "--links")
+    step("python3", "bench/figures/render.py", "--check")
     if plan.has_rust_changes:
         step("cargo", "clippy", *package_options(plan.packages), "--all-targets", "--", "-D", "warnings")
     run_tests(plan, workspace)

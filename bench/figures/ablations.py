@@ -1,4 +1,4 @@
-"""Measures the ablations of docs/paper.md on the word problems, and draws the curve of GRPO."""
+"""Measures GRPO on the word problems with its controls and at three ranks, for docs/paper.md."""
 
 import random
 import statistics
@@ -6,14 +6,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from curve import Series, write_chart
-from experiments import ROOT, Experiment, difference_text, percent, table
+from experiments import ASDIV, Experiment, difference_text, percent
+from tables import Table
 
 SEEDS = [1, 2, 3]
 TEST_PROBLEMS = 200
 STEPS = 50
-# A run keeps the adapter of every tenth step.
-KEPT_STEPS = range(10, STEPS, 10)
 BARE_NUMBER = r"sampling.regex=[0-9]+(\.[0-9]+)?"
 
 CONFIG = "word_problems.toml"
@@ -42,16 +40,8 @@ def results(experiment: Experiment, seed: int, adapters: list[str], options: lis
     return [adapter["suites"][0] for adapter in report["adapters"]]
 
 
-def curve(experiment: Experiment, seed: int) -> Series:
-    measured = results(experiment, SEEDS[0], ["base"], [])
-    measured += results(experiment, seed, [str(step) for step in KEPT_STEPS], [])
-    accuracies = [one["pass_at_1"]["value"] for one in measured]
-    accuracies.append(experiment.report(run_name(seed))["evals"][-1]["accuracy"])
-    return Series(f"seed {seed}", list(zip([0, *KEPT_STEPS, STEPS], accuracies, strict=True)))
-
-
 def common_settings(experiment: Experiment) -> dict[str, object]:
-    asdiv = experiment.data / "asdiv.jsonl"
+    asdiv = experiment.data / ASDIV
     problems = asdiv.read_text(encoding="utf-8").splitlines(keepends=True)
     random.Random(0).shuffle(problems)
     test = experiment.folder / "test.jsonl"
@@ -60,7 +50,7 @@ def common_settings(experiment: Experiment) -> dict[str, object]:
     return common | {"data.source": asdiv, "data.held_out_source": test}
 
 
-def measure_ranks(experiment: Experiment) -> str:
+def measure_ranks(experiment: Experiment) -> Table:
     vary: dict[str, Sequence[object]] = {"lora.rank": RANKS, "run.seed": RANK_SEEDS}
     swept = experiment.sweep([CONFIG], "ranks", vary, common_settings(experiment))
     rows = []
@@ -68,10 +58,10 @@ def measure_ranks(experiment: Experiment) -> str:
         setting = swept[f"lora.rank={rank}"]
         by_seed = ", ".join(percent(run["score"]) for run in setting["runs"])
         rows.append([str(rank), by_seed, percent(setting["mean"]), difference_text(setting)])
-    return table(["Rank", "Accuracy by seed", "Mean", "Difference to the best"], rows)
+    return Table(["Rank", "Accuracy by seed", "Mean", "Difference to the best"], rows)
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     swept = experiment.sweep(list(CONDITIONS), "rewards", {"run.seed": SEEDS}, common_settings(experiment))
     rows = []
     for config, description in CONDITIONS.items():
@@ -79,15 +69,12 @@ def measure(experiment: Experiment) -> str:
         last = [report["evals"][-1] for report in reports]
         lengths = [one["completion_tokens_mean"] for one in last]
         rows.append(row(description, [one["accuracy"] for one in last], lengths))
-    evaluated = []
+
     for description, adapter, seeds, more in [
-        ("base model", "base", SEEDS[:1], []),
         ("base model, forced to give a bare number", "base", SEEDS[:1], ["--set", BARE_NUMBER]),
         ("rank 16, forced to give a bare number", "latest", SEEDS, ["--set", BARE_NUMBER]),
     ]:
         suites = [results(experiment, seed, [adapter], more)[0] for seed in seeds]
         accuracies, lengths = [one["pass_at_1"]["value"] for one in suites], [one["length_mean"] for one in suites]
-        evaluated.append(row(description, accuracies, lengths))
-    series = [curve(experiment, seed) for seed in SEEDS]
-    write_chart(ROOT / "docs/page/word_problems.svg", "test accuracy", series, top=0.6)
-    return table(["Model", "Accuracy by seed", "Mean", "Tokens per answer"], [evaluated[0], *rows, *evaluated[1:]])
+        rows.append(row(description, accuracies, lengths))
+    return Table(["Model", "Accuracy by seed", "Mean", "Tokens per answer"], rows)

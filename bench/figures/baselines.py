@@ -3,7 +3,8 @@
 import json
 import subprocess
 
-from experiments import ROOT, Experiment, percent, table
+from experiments import ROOT, Experiment, percent
+from tables import Table
 
 INTENT_DATASETS = ("intents150.csv", "intents150_test.csv")
 
@@ -14,7 +15,7 @@ def scores(experiment: Experiment, name: str) -> dict[str, float]:
     return result
 
 
-def measure_linear_classifier(experiment: Experiment) -> str:
+def measure_linear_classifier(experiment: Experiment) -> Table:
     result = scores(experiment, "intents")
     row = ["CLINC150", f"{result['training_seconds']:.0f}", percent(result["accuracy"])]
-    return table(["Dataset", "Training (s)", "Test accuracy (%)"], [row])
+    return Table(["Dataset", "Training (s)", "Test accuracy (%)"], [row])

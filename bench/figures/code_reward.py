@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import mbpp
-from experiments import EXAMPLES, Experiment, read_jsonl, table
+from experiments import EXAMPLES, Experiment, read_jsonl
+from tables import Table
 
 DATASETS = (mbpp.DATASET, "sanitized-mbpp.json", "HumanEval.jsonl")
 HARNESS = """
@@ -93,7 +94,7 @@ def table_row(experiment: Experiment, name: str, cases: list[Case]) -> list[str]
     return [name, *(f"{count:,}" for count in (len(cases), both, only_tina, only_harness))]
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     sanitized = json.loads((experiment.data / "sanitized-mbpp.json").read_bytes())
     human_eval = read_jsonl(experiment.data / "HumanEval.jsonl")
     # The completions come from the run of the table `mbpp`.
@@ -110,4 +111,4 @@ def measure(experiment: Experiment) -> str:
     }
     rows = [table_row(experiment, name, cases) for name, cases in sets.items()]
     head = ["Completions", "Count", "Pass in both", "Only in Tina", "Only in the harness"]
-    return table(head, rows)
+    return Table(head, rows)

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
 
-from experiments import EXAMPLES, Experiment, table
+from experiments import EXAMPLES, Experiment
+from tables import Table
 
 SEEDS = [1, 2]
 STEPS = 24
@@ -112,7 +113,7 @@ def cell(by_seed: list[float]) -> str:
     return f"{100 * statistics.fmean(by_seed):.0f} ({', '.join(f'{100 * value:.0f}' for value in by_seed)})"
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     rows = [[name] for name in variants(LEARNING_RATE, STEPS)]
     head = ["Setting"]
     for task in TASKS:
@@ -125,4 +126,4 @@ def measure(experiment: Experiment) -> str:
             row += [cell([largest_fall(curve) for curve in curves]), cell([curve[-1] for curve in curves])]
     for variant, row in enumerate(rows):
         row.append(cell([train_quickstart(experiment, variant, seed) for seed in SEEDS]))
-    return table([*head, "Quickstart: end"], rows)
+    return Table([*head, "Quickstart: end"], rows)

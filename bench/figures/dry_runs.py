@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import product
 from typing import Any
 
-from experiments import ROOT, Experiment, set_options, table
+from experiments import ROOT, Experiment, set_options
+from tables import Table
 
 DATASET = "deepscaler.jsonl"
 PAPER_MODEL = "DeepSeek-R1-Distill-Qwen-1.5B"
@@ -50,17 +51,17 @@ def summary(report: dict[str, Any]) -> dict[str, str]:
         "of that, waiting for the host": per_gpu("wait_seconds", *HOST_WAITS),
         "the host's CPU time for an update, s": f"{of_host('update_cpu_seconds'):.1f}",
         "peak memory of a GPU, GB": f"{max(gpu['peak_bytes'] for gpu in gpus) / 1e9:.1f}",
-        "**a step, modelled s**": f"{report['step_seconds']:.1f}",
-        f"**{report['run_steps']} steps, modelled**": f"{report['run_hours']:.1f} hours, ${report['run_usd']:.2f}",
+        "a step, modelled s": f"{report['step_seconds']:.1f}",
+        f"{report['run_steps']} steps, modelled": f"{report['run_hours']:.1f} hours, ${report['run_usd']:.2f}",
     }
 
 
-def measure_cost(experiment: Experiment) -> str:
+def measure_cost(experiment: Experiment) -> Table:
     model = f"--model={PAPER_MODEL}"
     pipelined = summary(dry_run(experiment, "two-gpus", [TWO_GPUS, model, "--steps=17", "--kill-rank=1"]))
     recipe = summary(dry_run(experiment, "recipe", [RECIPE, model, "--steps=4"]))
     head = ["Two emulated L40S", "`open_rs2.toml`, synchronous", "`two-gpus.toml`, pipelined"]
-    return table(head, [[name, recipe[name], pipelined[name]] for name in pipelined])
+    return Table(head, [[name, recipe[name], pipelined[name]] for name in pipelined])
 
 
 def compare(experiment: Experiment, model: str, card: str, staleness: int) -> tuple[float, float]:
@@ -73,7 +74,7 @@ def compare(experiment: Experiment, model: str, card: str, staleness: int) -> tu
     return report["step_seconds"], float(re.findall(r"^per step (\S+) s", output, re.MULTILINE)[0])
 
 
-def measure_forecast(experiment: Experiment) -> str:
+def measure_forecast(experiment: Experiment) -> Table:
     results = {}
     for card, concurrent in CONCURRENT_RUNS.items():
         with ThreadPoolExecutor(concurrent) as pool:
@@ -93,7 +94,8 @@ def measure_forecast(experiment: Experiment) -> str:
         rows.append(cells)
 
     head = ["Modelled seconds per step", "Synchronous: dry run", "Forecast", "Staleness 4: dry run", "Forecast"]
-    text = table(head, rows)
+    table = Table(head, rows)
     if max(errors) > MAX_ERROR:
-        sys.exit(f"{text}\nthe forecast is off by more than {MAX_ERROR:.0%}; the reports are in {experiment.folder}")
-    return text
+        print(table.markdown(), file=sys.stderr)
+        sys.exit(f"the forecast is off by more than {MAX_ERROR:.0%}; the reports are in {experiment.folder}")
+    return table

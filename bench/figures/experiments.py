@@ -13,6 +13,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
+ASDIV = "asdiv.jsonl"
 
 
 def set_options(settings: dict[str, object]) -> list[str]:
@@ -46,13 +47,6 @@ def difference_text(setting: dict[str, Any]) -> str:
 def metric_of(evaluation: dict[str, Any], name: str) -> float:
     values = {metric["name"]: metric["value"] for metric in evaluation["metrics"]}
     return float(evaluation["accuracy"] if name == "accuracy" else values[name])
-
-
-def table(head: list[str], rows: list[list[str]]) -> str:
-    """Formats a Markdown table whose first column has names, and whose other columns have numbers."""
-    lines = [f"| {' | '.join(cells)} |" for cells in [head, *rows]]
-    lines.insert(1, "|---|" + "--:|" * (len(head) - 1))
-    return "\n".join(lines)
 
 
 def output_of_check(command: list[str], environment: dict[str, str] | None = None) -> str:
@@ -94,11 +88,10 @@ class Experiment:
             raise subprocess.CalledProcessError(os.waitstatus_to_exitcode(status), process.args)
         return Usage(output, time.monotonic() - began, usage.ru_maxrss * 1024 / 1e6)
 
-    def init(self, dataset: Path, config: str, tools: str | None = None, minutes: int | None = None) -> Usage:
+    def init(self, dataset: Path, config: str, tools: str | None = None) -> Usage:
         """Writes a config with `tina init`. `tools` names a file in the data folder."""
         tool_options = ["--tools", str(self.data / tools)] if tools else []
-        budget = ["--minutes", str(minutes)] if minutes else []
-        return self.timed("init", str(dataset), *tool_options, *budget, "--out", config, "--overwrite")
+        return self.timed("init", str(dataset), *tool_options, "--out", config, "--overwrite")
 
     def bench(self, *arguments: str) -> str:
         """Runs `tina-bench`, which is built next to `tina`, and returns its output."""

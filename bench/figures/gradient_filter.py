@@ -3,8 +3,9 @@
 import statistics
 from typing import Any
 
-from experiments import Experiment, percent, table
+from experiments import Experiment, percent
 from recipe import KEY_DEFAULTS, RECIPE
+from tables import Table
 
 DATASET = "intents150.csv"
 TOLERANCES = [0.0, 0.002]
@@ -32,7 +33,7 @@ def compare(experiment: Experiment, name: str, recipe: dict[str, object], seeds:
     return rows
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     experiment.init(experiment.data / DATASET, "clinc.toml")
     rows = compare(experiment, "short", SHORT_RUN, [1, 2, 3]) + compare(experiment, "default", KEY_DEFAULTS, [1])
-    return table(["Run", "Filter", "Forward (s)", "Backward (s)", "Step (s)", "Accuracy by seed (%)"], rows)
+    return Table(["Run", "Filter", "Forward (s)", "Backward (s)", "Step (s)", "Accuracy by seed (%)"], rows)

@@ -9,7 +9,8 @@ import subprocess
 from contextlib import closing
 from dataclasses import dataclass
 
-from experiments import EXAMPLES, Experiment, percent, set_options, table
+from experiments import EXAMPLES, Experiment, percent, set_options
+from tables import Table
 
 CONFIG = "gsm8k.toml"
 TEST_PROBLEMS = 500
@@ -64,7 +65,7 @@ def paired_gain(before: list[float], after: list[float]) -> str:
     return f"{mean:+.1f} ({mean - margin:+.1f} to {mean + margin:+.1f})"
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     source: dict[str, object] = {"data.source": experiment.data / "gsm8k_train.jsonl"}
     experiment.train(CONFIG, "gsm8k", source)
     settings = set_options(source)
@@ -78,4 +79,4 @@ def measure(experiment: Experiment) -> str:
         lengths = ", ".join(f"{mean:.0f}" for mean in means)
         rows.append([str(limit), *accuracies, paired_gain(before, after), ", ".join(reaching), lengths])
     head = ["Token limit", "Before", "After", "Gain", "Truncated (before, after)", "Tokens (before, after)"]
-    return table(head, rows)
+    return Table(head, rows)

@@ -11,9 +11,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from curve import Series, write_chart
-from experiments import EXAMPLES, ROOT, Experiment, percent, set_options, table
+from curve import Chart, Series
+from experiments import EXAMPLES, Experiment, percent, set_options
 from gsm8k import paired_gain
+from tables import Table
 
 CONFIG = "gsm8k/train.toml"
 RUN = "gsm8k-360m"
@@ -112,10 +113,10 @@ def best_base_policy(experiment: Experiment) -> Policy:
     return policies[accuracies.index(max(accuracies))]
 
 
-def draw_curve(report: dict[str, Any]) -> None:
-    points = [(evaluation["step"], evaluation["accuracy"]) for evaluation in report["evals"]]
-    path = ROOT / "docs/page/gsm8k.svg"
-    write_chart(path, "validation accuracy", [Series("seed 42", points)], 0.4, (SFT_STEPS, "SFT", "GRPO"))
+def chart(report: dict[str, Any]) -> Chart:
+    steps = [evaluation["step"] for evaluation in report["evals"]]
+    series = Series("seed 42", steps, [evaluation["accuracy"] for evaluation in report["evals"]])
+    return Chart("gsm8k", "validation accuracy", [series], top=0.4, last_sft_step=SFT_STEPS)
 
 
 def cost_cells(report: dict[str, Any], last_step: int) -> list[str]:
@@ -143,19 +144,18 @@ def accuracy_rows(policies: list[Policy], evaluations: list[Evaluation]) -> list
     return rows
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     write_data(experiment)
     report = train(experiment)
-    draw_curve(report)
 
     policies = compared_policies(experiment)
     evaluations = [evaluate(experiment, policy, experiment.folder / "test.jsonl") for policy in policies]
     costs = [["", ""], cost_cells(report, SFT_STEPS), cost_cells(report, report["done"])]
     rows = [row + cost for row, cost in zip(accuracy_rows(policies, evaluations), costs, strict=True)]
-    return table([*ACCURACY_HEAD, "Hours", "Cost"], rows)
+    return Table([*ACCURACY_HEAD, "Hours", "Cost"], rows, charts=[chart(report)])
 
 
-def measure_svamp(experiment: Experiment) -> str:
+def measure_svamp(experiment: Experiment) -> Table:
     """Evaluates the run of `measure` on word problems from another source."""
     experiment = replace(experiment, folder=experiment.folder.with_name("gsm8k_360m"))
     experiment.folder.mkdir(exist_ok=True)
@@ -164,4 +164,4 @@ def measure_svamp(experiment: Experiment) -> str:
 
     policies = compared_policies(experiment)
     evaluations = [evaluate(experiment, policy, experiment.data / SVAMP, SVAMP_PROBLEMS) for policy in policies]
-    return table(ACCURACY_HEAD, accuracy_rows(policies, evaluations))
+    return Table(ACCURACY_HEAD, accuracy_rows(policies, evaluations))

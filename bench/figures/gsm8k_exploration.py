@@ -2,16 +2,17 @@
 
 from statistics import fmean
 
-from experiments import Experiment, percent, table
+from experiments import Experiment, percent
 from gsm8k import paired_gain
 from gsm8k_360m import Policy, cost_cells, evaluate, write_data
+from tables import Table
 
 RUN = "gsm8k-exploration"
 SFT_STEPS = 80
 TEST_PROBLEMS = 500
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     write_data(experiment)
     files = {"sft.source": "train_sft", "data.source": "train_rl", "data.held_out_source": "validation"}
     settings: dict[str, object] = {key: experiment.folder / f"{name}.jsonl" for key, name in files.items()}
@@ -26,4 +27,4 @@ def measure(experiment: Experiment) -> str:
         [name, percent(evaluation.accuracy()), gain, f"{fmean(evaluation.lengths):.0f}", *cost_cells(report, step)]
         for name, evaluation, gain, step in stages
     ]
-    return table(["Model", "Accuracy", "Gain over SFT", "Tokens", "Hours", "Cost"], rows)
+    return Table(["Model", "Accuracy", "Gain over SFT", "Tokens", "Hours", "Cost"], rows)

@@ -8,7 +8,8 @@ import json
 import subprocess
 from typing import Any
 
-from experiments import EXAMPLES, Experiment, majority_accuracy, percent, set_options, table
+from experiments import EXAMPLES, Experiment, majority_accuracy, percent, set_options
+from tables import Table
 
 TASK_COUNT = 5
 ACCURACY_RANGE = (0.05, 0.6)
@@ -103,6 +104,6 @@ def table_row(experiment: Experiment, task: str) -> list[str]:
     return [f"`{task}`", str(run["done"]), f"{run['seconds'] / 60:.1f}", *accuracies, gain]
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     rows = [table_row(experiment, task) for task in choose_tasks(experiment)]
-    return table(["Task", "Steps", "Minutes", "Most frequent answer", "Before", "After", "Gain"], rows)
+    return Table(["Task", "Steps", "Minutes", "Most frequent answer", "Before", "After", "Gain"], rows)

@@ -3,7 +3,8 @@
 import re
 import statistics
 
-from experiments import Experiment, output_of_check, table
+from experiments import Experiment, output_of_check
+from tables import Table
 
 PLACEMENTS = {
     "OneGpu": "one GPU",
@@ -14,7 +15,7 @@ PLACEMENTS = {
 MAX_ERROR = 0.15
 
 
-def step_table(output: str) -> str:
+def step_table(output: str) -> Table:
     cells: dict[str, list[str]] = {name: [] for name in PLACEMENTS}
     seconds: dict[str, dict[str, float]] = {name: {} for name in PLACEMENTS}
     steps = re.findall(r"step (\w+) (\d+) (\S+) (\S+)", output)
@@ -34,13 +35,13 @@ def step_table(output: str) -> str:
     head = ["Step time in %, simulated (and forecast)", "Synchronous", *(f"Staleness {n}" for n in list(one)[1:])]
     head.append(f"An evaluation: synchronous / staleness {pipelined}")
     rows = [[title, *cells[name], " / ".join(evaluations[name])] for name, title in PLACEMENTS.items()]
-    return (
-        f"{table(head, rows)}\n\n"
+    speedups = (
         f"With staleness {pipelined}, one GPU makes {one['0'] / one[pipelined]:.2f} times the steps per hour of one "
         f"synchronous GPU, and two with a rank on each make {one['0'] / two[pipelined]:.2f} times.\n"
         f"The second GPU's own share is a factor of {one[pipelined] / two[pipelined]:.2f}, "
         f"and of {one['0'] / two['0']:.2f} in synchronous training."
     )
+    return Table(head, rows, [speedups, accuracy(output)])
 
 
 def accuracy(output: str) -> str:
@@ -56,7 +57,7 @@ def accuracy(output: str) -> str:
     )
 
 
-def measure(_: Experiment) -> str:
+def measure(_: Experiment) -> Table:
     tests = ["layout_simulation::tests::print", "--", "--ignored", "--nocapture"]
     output = output_of_check(["cargo", "test", "-p", "tina-scheduler", "--lib", *tests])
-    return f"{step_table(output)}\n\n{accuracy(output)}"
+    return step_table(output)

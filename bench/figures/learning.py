@@ -1,12 +1,15 @@
 """The learning benchmark of docs/results.md, which compares exploration with plain GRPO at two learning rates."""
 
+import math
 from dataclasses import dataclass
 from itertools import accumulate
 from statistics import fmean
 from typing import Any
 
-from experiments import Experiment, majority_accuracy, percent, read_jsonl, table
+from curve import Chart, Series
+from experiments import Experiment, majority_accuracy, percent, read_jsonl
 from learning_tasks import TASKS, UNTUNED_TASKS, Settings, Task, correct_constants
+from tables import Table
 
 PLAIN: Settings = {"algorithm.advantage": "group", "algorithm.self_imitation": 0, "algorithm.entropy_bonus": 0}
 EXPLORATION: Settings = {
@@ -30,6 +33,8 @@ SHARED: Settings = {
 KEPT_ADAPTERS = 20
 # A learning rate that is this far behind the other with the first seed gets no further seeds.
 CLEAR_LOSS = 0.1
+CHART_METHODS = {"exploration": "GRPO with exploration", "grpo-low": "plain GRPO"}
+STEPS_PER_POINT = 20
 
 
 @dataclass
@@ -131,18 +136,38 @@ def compare(experiment: Experiment, task: Task) -> tuple[list[str], list[float]]
     return cells, [accuracy - mean_accuracy(better) for accuracy in (mean_accuracy(exploring), in_time)]
 
 
-def results_table(experiment: Experiment, tasks: list[Task]) -> str:
+def results_table(experiment: Experiment, tasks: list[Task]) -> Table:
     head = ["Task", "Constant answer", "Before", "SFT", "GRPO", "GRPO, lower rate", "Exploration", "Minutes"]
     rows = [compare(experiment, task) for task in tasks]
     means = [fmean(column) for column in zip(*(leads for _, leads in rows), strict=True)]
     rows.append((["mean"] + [""] * (len(head) - 1), means))
     lines = [cells + [f"{100 * lead:+.1f}" for lead in leads] for cells, leads in rows]
-    return table([*head, "Lead", "Lead at equal minutes"], lines)
+    return Table([*head, "Lead", "Lead at equal minutes"], lines)
 
 
-def measure(experiment: Experiment) -> str:
-    return results_table(experiment, TASKS)
+def reward_curve(name: str, report: dict[str, Any]) -> Series:
+    rewards = [step["reward_mean"] for step in report["steps"]]
+    ends = list(range(STEPS_PER_POINT, len(rewards) + 1, STEPS_PER_POINT))
+    return Series(name, ends, [round(fmean(rewards[end - STEPS_PER_POINT : end]), 3) for end in ends])
 
 
-def measure_untuned(experiment: Experiment) -> str:
+def countdown_chart(experiment: Experiment) -> Chart:
+    """Returns the README's chart, with a line for each seed. It only reads runs that `compare` has trained."""
+    series = []
+    for method, name in CHART_METHODS.items():
+        for run in sorted(experiment.folder.glob(f"runs/countdown-{method}-[0-9]")):
+            series.append(reward_curve(name, experiment.report(run.name)))
+
+    # A multiple of 20 % gives round ticks.
+    top = math.ceil(5 * max(max(line.values) for line in series)) / 5
+    return Chart("countdown", f"Countdown: correct samples in training (mean of {STEPS_PER_POINT} steps)", series, top)
+
+
+def measure(experiment: Experiment) -> Table:
+    table = results_table(experiment, TASKS)
+    table.charts.append(countdown_chart(experiment))
+    return table
+
+
+def measure_untuned(experiment: Experiment) -> Table:
     return results_table(experiment, UNTUNED_TASKS)

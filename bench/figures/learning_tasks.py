@@ -12,9 +12,8 @@ from random import Random
 from typing import Any
 
 import gym_tasks
-import word_problems
 from equation_search import find_equation
-from experiments import EXAMPLES, Experiment, read_jsonl
+from experiments import ASDIV, EXAMPLES, Experiment, read_jsonl
 from prepare_data import write_jsonl
 
 ASDIV_PROMPT = (
@@ -75,7 +74,7 @@ def prepare_letters(experiment: Experiment, folder: Path) -> Settings:
 
 
 def prepare_asdiv(experiment: Experiment, folder: Path) -> Settings:
-    rows = read_jsonl(experiment.data / word_problems.DATASET)
+    rows = read_jsonl(experiment.data / ASDIV)
     write_splits(folder, [row | {"solution": find_equation(row["problem"], row["answer"])} for row in rows])
     return {"data.prompt_template": json.dumps(ASDIV_PROMPT), "reward": '[{kind = "numeric"}]'}
 

@@ -5,8 +5,9 @@ import subprocess
 import sys
 from typing import Any
 
-from curve import Series, write_chart
-from experiments import EXAMPLES, ROOT, Experiment, percent, set_options, table
+from curve import Chart, Series
+from experiments import EXAMPLES, Experiment, percent, set_options
+from tables import Table
 
 CONFIG = "long_sums/train.toml"
 SEEDS = [42, 43, 44]
@@ -54,22 +55,25 @@ def accuracy_columns(experiment: Experiment, seed: int) -> list[float]:
 
 
 def curves(reports: dict[int, dict[str, Any]], field: str) -> list[Series]:
-    return [
-        Series(f"seed {seed}", [(point["step"], point[field]) for point in report["evals"]])
-        for seed, report in reports.items()
-    ]
+    series = []
+    for seed, report in reports.items():
+        steps = [point["step"] for point in report["evals"]]
+        series.append(Series(f"seed {seed}", steps, [point[field] for point in report["evals"]]))
+    return series
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     write_data(experiment)
     reports = {seed: train(experiment, seed) for seed in SEEDS}
     accuracies = {seed: accuracy_columns(experiment, seed) for seed in SEEDS}
-    boundary = (SFT_STEPS, "SFT", "GRPO")
-    pictures = ROOT / "docs/page"
-    write_chart(pictures / "long_sums.svg", "validation accuracy", curves(reports, "accuracy"), boundary=boundary)
+
     lengths = curves(reports, "completion_tokens_mean")
-    write_chart(pictures / "long_sums_length.svg", "tokens per answer", lengths, 60, boundary, tick_format=".0f")
+    charts = [
+        Chart("long_sums", "validation accuracy", curves(reports, "accuracy"), last_sft_step=SFT_STEPS),
+        Chart("long_sums_length", "tokens per answer", lengths, top=60, tick_format=".0f", last_sft_step=SFT_STEPS),
+    ]
+
     rows = [[str(seed), *map(percent, accuracies[seed]), f"{reports[seed]['seconds'] / 60:.1f}"] for seed in SEEDS]
     means = [percent(statistics.fmean(column)) for column in zip(*accuracies.values(), strict=True)]
     head = ["After SFT", "After SFT, steps forced", "After GRPO", "Longer sums, after SFT", "Longer sums, after GRPO"]
-    return table(["Seed", *head, "Minutes"], [*rows, ["mean", *means, ""]])
+    return Table(["Seed", *head, "Minutes"], [*rows, ["mean", *means, ""]], charts=charts)

@@ -5,7 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 import long_sums
-from experiments import EXAMPLES, Experiment, percent, table
+from experiments import EXAMPLES, Experiment, percent
+from tables import Table
 
 # The example's settings were chosen mostly with another seed.
 SEED = 42
@@ -44,7 +45,7 @@ def table_row(experiment: Experiment, title: str, run: str, steps: list[dict[str
     return [title, str(len(steps)), f"{sampled:,}", f"{trained:,}", *map(percent, accuracies)]
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     # The folder of the example's own table is used, so that its run is trained only once.
     experiment = replace(experiment, folder=experiment.folder.with_name("long_sums"))
     long_sums.write_data(experiment)
@@ -59,4 +60,4 @@ def measure(experiment: Experiment) -> str:
         further_sft,
         ["further SFT, steps forced", "", "", "", percent(forced), ""],
     ]
-    return table(["Second stage", "Steps", "Tokens sampled", "Tokens trained on", "Test sums", "Longer sums"], rows)
+    return Table(["Second stage", "Steps", "Tokens sampled", "Tokens trained on", "Test sums", "Longer sums"], rows)

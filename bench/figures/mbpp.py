@@ -4,7 +4,8 @@ import subprocess
 import sys
 from typing import Any
 
-from experiments import EXAMPLES, Experiment, percent, table
+from experiments import EXAMPLES, Experiment, percent
+from tables import Table
 
 DATASET = "mbpp.jsonl"
 RUN = "mbpp"
@@ -21,10 +22,10 @@ def train(experiment: Experiment) -> dict[str, Any]:
     return experiment.train("mbpp/train.toml", RUN, files)
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     run = train(experiment)
     report = experiment.evaluate(RUN, ["base", "latest"], ["--suite", str(experiment.folder / "test.jsonl")])
     before, after = (percent(adapter["suites"][0]["pass_at_1"]["value"]) for adapter in report["adapters"])
     gain = "{:+.1f} ({:+.1f} to {:+.1f})".format(*(100 * report["changes"][0][key] for key in ("value", "low", "high")))
     row = ["SmolLM2-360M-Instruct", str(run["done"]), f"{run['seconds'] / 60:.0f}", before, after, gain]
-    return table(["Model", "Steps", "Minutes", "pass@1 before", "pass@1 after", "Gain (95 % interval)"], [row])
+    return Table(["Model", "Steps", "Minutes", "pass@1 before", "pass@1 after", "Gain (95 % interval)"], [row])

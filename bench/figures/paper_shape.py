@@ -2,7 +2,8 @@
 
 import subprocess
 
-from experiments import ROOT, Experiment, table
+from experiments import ROOT, Experiment
+from tables import Table
 from throughput import llama_options, peaks_sentence, peer_cells, results_of
 
 # The title of each workload in the output of `tina-bench cpu`, with its description and its unit.
@@ -17,7 +18,7 @@ WORKLOADS = [
 RUNS = {"train": 3, "decode": 2}
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     model = experiment.folder / "model"
     if not (model / "tokenizer.json").exists():
         subprocess.run([experiment.python, ROOT / "bench/peers/make_paper_shape.py", model], check=True)
@@ -40,4 +41,4 @@ def measure(experiment: Experiment) -> str:
         llama = {name: result for name, result in peers.items() if name not in torch}
         rows.append([description, ours.text(unit), *peer_cells(ours, torch, unit), *peer_cells(ours, llama, unit)])
     head = ["Workload", "Tina", "PyTorch", "Speedup", "llama.cpp", "Speedup over llama.cpp"]
-    return f"{table(head, rows)}\n\n{peaks_sentence((experiment.folder / 'train.txt').read_text())}"
+    return Table(head, rows, [peaks_sentence((experiment.folder / "train.txt").read_text())])

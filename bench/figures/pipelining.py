@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import long_sums
-import word_problems
-from experiments import EXAMPLES, Experiment, percent, set_options, table
+from experiments import ASDIV, EXAMPLES, Experiment, percent, set_options
+from tables import Table
 
 STALENESS = 4
 SEEDS = [42, 43, 44]
@@ -69,7 +69,7 @@ def sampling_rate(steps: list[dict[str, Any]]) -> float:
     return float(sum(step["tokens_sampled"] for step in steps) / seconds)
 
 
-def measure_speed(experiment: Experiment) -> str:
+def measure_speed(experiment: Experiment) -> Table:
     rows = []
     for prompts in [1, 2]:
         runs = [
@@ -85,10 +85,11 @@ def measure_speed(experiment: Experiment) -> str:
     head = ["Completions per step", "Synchronous (tokens/s)", "Pipelined (tokens/s)", "Ratio", "Step (s)"]
 
     shared, separate = (peak_megabytes(experiment, share_model) for share_model in ["true", "false"])
-    return (
-        f"{table(head, rows)}\n\nWith completions of 16 tokens, all processes of the pipelined run together peak at "
+    memory = (
+        "With completions of 16 tokens, all processes of the pipelined run together peak at "
         f"{shared:,.0f} MB, and at {separate:,.0f} MB with `rollout.share_model = false`."
     )
+    return Table(head, rows, [memory])
 
 
 def train_sft(experiment: Experiment) -> None:
@@ -112,7 +113,7 @@ def train_long_sums(experiment: Experiment, seed: int, staleness: int) -> dict[s
 
 def train_word_problems(experiment: Experiment, seed: int, staleness: int) -> dict[str, Any]:
     settings: dict[str, object] = {
-        "data.source": experiment.data / word_problems.DATASET,
+        "data.source": experiment.data / ASDIV,
         "data.held_out_seed": SEEDS[0],
         "run.steps": LEARNING_STEPS,
         "run.seed": seed,
@@ -133,9 +134,9 @@ def comparison_row(task: str, reports: dict[int, list[dict[str, Any]]]) -> list[
     return [task, str(LEARNING_STEPS), *seeds, f"{mean:+.1f} ({mean - margin:+.1f} to {mean + margin:+.1f})"]
 
 
-def measure_learning(experiment: Experiment) -> str:
+def measure_learning(experiment: Experiment) -> Table:
     train_sft(experiment)
     sums = {n: [train_long_sums(experiment, seed, n) for seed in SEEDS] for n in [0, STALENESS]}
     problems = {n: [train_word_problems(experiment, seed, n) for seed in SEEDS] for n in [0, STALENESS]}
     rows = [comparison_row("Long sums", sums), comparison_row("Word problems", problems)]
-    return table(["Task", "GRPO steps", "Synchronous (%)", f"Staleness {STALENESS} (%)", "Difference (points)"], rows)
+    return Table(["Task", "GRPO steps", "Synchronous (%)", f"Staleness {STALENESS} (%)", "Difference (points)"], rows)

@@ -4,8 +4,9 @@ import json
 import statistics
 from pathlib import Path
 
-from experiments import Experiment, percent, table
+from experiments import Experiment, percent
 from quickstart import SEEDS
+from tables import Table
 
 DATASET = "gsm8k_test.jsonl"
 PROBLEMS = 50
@@ -32,7 +33,7 @@ def quickstart_accuracy(experiment: Experiment, dtype: str, seed: int) -> float:
     return float(report["evals"][-1]["accuracy"])
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     texts = write_texts(experiment)
     exact = {size: logprobs(experiment, texts, size, "f32") for size in SIZES}
     rows = []
@@ -44,4 +45,4 @@ def measure(experiment: Experiment) -> str:
         row.append(", ".join(percent(quickstart_accuracy(experiment, dtype, seed)) for seed in SEEDS))
         rows.append(row)
     errors = [f"Log-prob error, {size}" for size in SIZES]
-    return table(["`model.dtype`", *errors, "Quickstart's accuracy by seed (%)"], rows)
+    return Table(["`model.dtype`", *errors, "Quickstart's accuracy by seed (%)"], rows)

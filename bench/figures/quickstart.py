@@ -2,7 +2,8 @@
 
 import statistics
 
-from experiments import Experiment, percent, table
+from experiments import Experiment, percent
+from tables import Table
 
 CONFIG = "../deploy/quickstart.toml"
 SEEDS = [1, 2, 3]
@@ -13,13 +14,12 @@ OPTIMIZERS: dict[str, dict[str, object]] = {
 }
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     rows = []
     for number, (description, settings) in enumerate(OPTIMIZERS.items()):
         reports = [experiment.train(CONFIG, f"{number}-{seed}", settings | {"run.seed": seed}) for seed in SEEDS]
         seconds = statistics.fmean(sum(step["seconds_total"] for step in report["steps"]) for report in reports)
-        before = statistics.fmean(report["evals"][0]["accuracy"] for report in reports)
         after = [report["evals"][-1]["accuracy"] for report in reports]
         by_seed = ", ".join(map(percent, after))
-        rows.append([description, f"{seconds:.0f}", percent(before), percent(statistics.fmean(after)), by_seed])
-    return table(["Optimiser", "Training (s)", "Before (%)", "After (%)", "By seed (%)"], rows)
+        rows.append([description, f"{seconds:.0f}", percent(statistics.fmean(after)), by_seed])
+    return Table(["Optimiser", "Training (s)", "After (%)", "By seed (%)"], rows)

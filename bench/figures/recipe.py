@@ -3,7 +3,8 @@
 import statistics
 from dataclasses import dataclass
 
-from experiments import Experiment, metric_of, percent, table
+from experiments import Experiment, metric_of, percent
+from tables import Table
 
 SEEDS = [1, 2, 3]
 RECIPE: dict[str, object] = {"sft.ramp_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}
@@ -61,6 +62,6 @@ def row(experiment: Experiment, comparison: Comparison) -> list[str]:
     ]
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     head = ["Dataset", "Examples", "Batch size, defaults and recipe", "Metric", "Defaults", "Recipe"]
-    return table(head, [row(experiment, comparison) for comparison in COMPARISONS])
+    return Table(head, [row(experiment, comparison) for comparison in COMPARISONS])

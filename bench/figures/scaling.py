@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from experiments import ROOT, Experiment, set_options, table
+from experiments import ROOT, Experiment, set_options
+from tables import Table
 
 # The number of rounds, by the completions per step.
 ROUNDS = {"256": 7, "64": 3}
@@ -147,13 +148,13 @@ def compare(experiment: Experiment, label: str, clusters: dict[str, Cluster]) ->
                 f"{statistics.median(map(sum, rounds)):.1f}",
                 f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
                 f"{max(0.0, statistics.median(delays)):.1f}",
-                "yes" if len(digests[title] | digests[first]) == 1 else "**no**",
+                "yes" if len(digests[title] | digests[first]) == 1 else "no",
             ]
         )
     return rows
 
 
-def measure_workers(experiment: Experiment) -> str:
+def measure_workers(experiment: Experiment) -> Table:
     speeds: dict[str, list[float]] = {
         "One worker": [1],
         "Two equal workers": [1, 1],
@@ -170,4 +171,4 @@ def measure_workers(experiment: Experiment) -> str:
     clusters = {title: Cluster(of_workers, small) for title, of_workers in speeds.items()}
     rows += compare(experiment, "64", clusters | others)
     head = ["Cluster", "Completions per step", "Outside training (s)", "Ratio", "Longest delay (s)", "Same adapter"]
-    return table(head, rows)
+    return Table(head, rows)

@@ -1,13 +1,12 @@
 """Trains with `tina init` and `tina up` on public datasets, for docs/results.md."""
 
 import json
-import math
-import re
 import statistics
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
-from experiments import Experiment, percent, set_options, table
+from experiments import Experiment, percent, set_options
+from tables import Table
 
 
 @dataclass
@@ -19,29 +18,13 @@ class Task:
     # Without a test file, every fifth row of the training file is set aside.
     test: str | None = None
     tools: str | None = None
-    # The time budget that `tina init` is given.
-    minutes: int | None = None
-    # Whether the run has `filtered_settings` instead of the defaults.
-    is_filtered: bool = False
 
 
-CLINC = Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2, 3, 4], "intents150_test.csv", is_filtered=True)
-SNIPS = Task(
-    "snips",
-    "tool calls (SNIPS)",
-    "assistant_train.jsonl",
-    [2],
-    "assistant_test.jsonl",
-    "assistant_tools.json",
-    is_filtered=True,
-)
 TASKS = [
-    Task("spam", "spam detection (SMS Spam Collection)", "sms_spam.tsv", [2], is_filtered=True),
-    CLINC,
-    SNIPS,
+    Task("spam", "spam detection (SMS Spam Collection)", "sms_spam.tsv", [2]),
+    Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2, 3, 4], "intents150_test.csv"),
+    Task("snips", "tool calls (SNIPS)", "assistant_train.jsonl", [2], "assistant_test.jsonl", "assistant_tools.json"),
 ]
-BUDGET_TASK = replace(CLINC, description="CLINC150, `--minutes 20`", seeds=[2], minutes=20)
-TOOL_CALLS_BUDGET_TASK = replace(SNIPS, description="SNIPS, `--minutes 100`", minutes=100)
 RECEIPTS = Task("receipts", "the total of a scanned receipt (SROIE)", "receipts.jsonl", [2])
 BANKING_INTENTS = {
     b"balance",
@@ -79,21 +62,13 @@ def split(experiment: Experiment, task: Task) -> tuple[Path, list[Path]]:
     return train, parts
 
 
-def filtered_settings(config: Path) -> dict[str, object]:
-    """Turns on gradient filtering, with four evaluations. These are too few for `eval.patience` to end the run."""
-    steps = re.findall(r"^steps = (\d+)", config.read_text("utf-8"), re.MULTILINE)[0]
-    return {"sft.gradient_filter": 0.002, "eval.every": math.ceil(int(steps) / 3)}
-
-
 def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int) -> float:
     """Returns the wall time of both commands. An interrupted run starts again, so that all of it is timed."""
     name = f"{task.name}-{seed}"
     record = experiment.folder / f"{name}.minutes"
     if not record.exists():
-        init = experiment.init(train, f"{name}.toml", task.tools, task.minutes)
+        init = experiment.init(train, f"{name}.toml", task.tools)
         settings: dict[str, object] = {"run.name": name, "run.seed": seed}
-        if task.is_filtered:
-            settings |= filtered_settings(experiment.folder / f"{name}.toml")
         up = experiment.timed("up", f"{name}.toml", "--overwrite", *set_options(settings))
         record.write_text(json.dumps((init.seconds + up.seconds) / 60))
     return float(record.read_text())
@@ -114,22 +89,14 @@ def row(experiment: Experiment, task: Task) -> list[str]:
         f"{statistics.fmean(report['done'] for report in reports):.0f}",
         f"{statistics.fmean(minutes):.1f}",
         percent(statistics.fmean(report["evals"][0]["accuracy"] for report in reports)),
-        f"**{percent(statistics.fmean(accuracies))}**",
+        percent(statistics.fmean(accuracies)),
         ", ".join(map(percent, accuracies)),
         f"{sum(suite['problems'] for suite in suites):,}",
     ]
 
 
-def measure(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, task) for task in TASKS])
-
-
-def measure_budget(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, BUDGET_TASK)])
-
-
-def measure_tool_calls_budget(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, TOOL_CALLS_BUDGET_TASK)])
+def measure(experiment: Experiment) -> Table:
+    return Table(HEAD, [row(experiment, task) for task in TASKS])
 
 
 def banking_rows(experiment: Experiment, file: str) -> str:
@@ -140,7 +107,7 @@ def banking_rows(experiment: Experiment, file: str) -> str:
     return str(copy)
 
 
-def measure_small_datasets(experiment: Experiment) -> str:
+def measure_small_datasets(experiment: Experiment) -> Table:
     train, test = banking_rows(experiment, "intents150.csv"), banking_rows(experiment, "intents150_test.csv")
     banking = Task("banking", "eight banking intents of CLINC150", train, [2, 3, 4], test)
-    return table(HEAD, [row(experiment, banking), row(experiment, RECEIPTS)])
+    return Table(HEAD, [row(experiment, banking), row(experiment, RECEIPTS)])

@@ -3,7 +3,8 @@
 import json
 from typing import Any
 
-from experiments import Experiment, set_options, table
+from experiments import Experiment, set_options
+from tables import Table
 
 DATASET = "gsm8k_test.jsonl"
 TEMPERATURE = 0.7
@@ -30,13 +31,13 @@ def decode_with_tina(experiment: Experiment, sequences: int) -> dict[str, Any]:
     return result
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     rows = []
     for sequences in PROMPT_COUNTS:
         result = decode_with_tina(experiment, sequences)
         plain, drafting = result["without_drafts"], result["with_drafts"]
         drafted = result["draft_tokens"]
         accepted = f"{100 * result['accepted_tokens'] / drafted:.0f} % of {drafted:,}" if drafted else "none drafted"
-        rows.append([str(sequences), f"{plain:.0f}", f"{drafting:.0f}", f"**{drafting / plain:.2f}**", accepted])
+        rows.append([str(sequences), f"{plain:.0f}", f"{drafting:.0f}", f"{drafting / plain:.2f}", accepted])
     head = ["Batch size", "Without drafts (tokens/s)", "With drafts (tokens/s)", "Speedup", "Draft tokens accepted"]
-    return table(head, rows)
+    return Table(head, rows)

@@ -3,8 +3,9 @@
 from dataclasses import dataclass
 
 import baselines
-from experiments import Experiment, metric_of, percent, table
+from experiments import Experiment, metric_of, percent
 from sft_runs import Task, train_minutes
+from tables import Table
 
 SEED = 1
 
@@ -39,11 +40,11 @@ def rows(experiment: Experiment, dataset: Dataset) -> list[list[str]]:
     result = []
     for metric in dataset.metrics:
         before, after = percent(metric_of(report["evals"][0], metric)), percent(metric_of(suite, metric))
-        result.append([*run_cells, f"`{metric}`", before, f"**{after}**", percent(baseline[metric])])
+        result.append([*run_cells, f"`{metric}`", before, after, percent(baseline[metric])])
         # A dataset's further metrics don't repeat the cells that describe the run.
         run_cells = [""] * len(run_cells)
     return result
 
 
-def measure(experiment: Experiment) -> str:
-    return table(HEAD, [row for dataset in RUNS for row in rows(experiment, dataset)])
+def measure(experiment: Experiment) -> Table:
+    return Table(HEAD, [row for dataset in RUNS for row in rows(experiment, dataset)])

@@ -3,16 +3,13 @@
 import re
 
 import measure
+import pytest
 from experiments import ROOT
+from tables import Provenance, load_all
 
 
-def test_each_marked_table_of_the_docs_has_a_measurement_and_a_caption():
-    marked = []
-    for page in (ROOT / "docs").glob("*.md"):
-        for name, body in re.findall(r"<!-- measured: (\w+) -->(.*?)<!-- end -->", page.read_text("utf-8"), re.DOTALL):
-            assert f"`bench/figures/measure.py {name}`" in body, f"{name} has never been measured"
-            marked.append((name, f"docs/{page.name}"))
-    assert sorted(marked) == sorted((name, table.page) for name, table in measure.TABLES.items())
+def test_each_stored_result_can_be_measured_again():
+    assert set(load_all(ROOT)) == set(measure.TABLES)
 
 
 def test_the_readme_lists_each_table():
@@ -21,14 +18,11 @@ def test_the_readme_lists_each_table():
     assert listed == set(measure.TABLES)
 
 
-def test_writing_a_table_again_replaces_only_that_table(tmp_path, monkeypatch):
-    monkeypatch.setattr(measure, "ROOT", tmp_path)
-    page = tmp_path / "docs/results.md"
-    page.parent.mkdir()
-    before = "Text.\n\n<!-- measured: sft_budget -->\nkept\n<!-- end -->\n\n<!-- measured: sft -->"
-    after = "<!-- end -->\n\nMore text.\n"
-    page.write_text(f"{before}\nold\n{after}")
-    measure.write("sft", "first")
-    measure.write("sft", "second")
-    caption = f"Measured on {measure.machine()} by `bench/figures/measure.py sft`."
-    assert page.read_text() == f"{before}\n\nsecond\n\n{caption}\n\n{after}"
+def test_runs_of_another_commit_are_not_reused(tmp_path):
+    first, second = (Provenance(commit, "the one that was built", "dev", "AMD EPYC", 2) for commit in ("aaa", "bbb"))
+    measure.claim_folder(tmp_path, first)
+    (tmp_path / "quickstart/runs").mkdir(parents=True)
+
+    measure.claim_folder(tmp_path, first)
+    with pytest.raises(SystemExit, match="has runs from .* commit aaa"):
+        measure.claim_folder(tmp_path, second)

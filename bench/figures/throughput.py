@@ -3,7 +3,8 @@
 import re
 from dataclasses import dataclass
 
-from experiments import Experiment, table
+from experiments import Experiment
+from tables import Table
 
 RUNS = "2"
 # Q8_0 is usually faster for a single sequence, and F16 can be for batches.
@@ -79,10 +80,10 @@ def peer_cells(ours: Result, peers: dict[str, Result], unit: str) -> list[str]:
     best = peers[name]
     speedup = ours.value / best.value if unit == "tokens/s" else best.value / ours.value
     setting = re.sub(r"/fa-(\w+)", r", `-fa \1`", name.removeprefix("torch/"))
-    return [f"{best.amount(unit)} ({setting})", f"**{speedup:.2f}**"]
+    return [f"{best.amount(unit)} ({setting})", f"{speedup:.2f}"]
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     output = experiment.bench("cpu", "--runs", RUNS, *llama_options(experiment, {}))
     w8a8 = results(experiment.bench("cpu", "--runs", RUNS, "--set", "model.dtype=w8a8"))
     rows = []
@@ -92,12 +93,12 @@ def measure(experiment: Experiment) -> str:
         memory = f"{ours.mebibytes}, {peers[fastest(peers, unit)].mebibytes}" if peers else ours.mebibytes
         rows.append([description, ours.text(unit), w8a8[title, "tina"].text(unit), *peer_cells(ours, peers, unit), memory])
     head = ["Workload", "Tina", "Tina, `w8a8`", "llama.cpp", "Tina / llama.cpp", "MiB (Tina, llama.cpp)"]
-    return f"{table(head, rows)}\n\n{peaks_sentence(output)}"
+    return Table(head, rows, [peaks_sentence(output)])
 
 
-def measure_coordinator(experiment: Experiment) -> str:
+def measure_coordinator(experiment: Experiment) -> Table:
     output = experiment.bench("cluster", "--workers", "1000", "--set", "algorithm.max_staleness=2")
     match = re.search(r"(\d+) workers: (\d+) completions/s, (\d+) us .* (\d+) MiB", output)
     assert match, output
     head = ["Workers", "Completions per second", "CPU microseconds per completion", "Peak MiB"]
-    return table(head, [[f"{int(number):,}" for number in match.groups()]])
+    return Table(head, [[f"{int(number):,}" for number in match.groups()]])

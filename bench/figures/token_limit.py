@@ -6,8 +6,8 @@ from typing import Any
 import ablations
 import gym_tasks
 import quickstart
-import word_problems
-from experiments import Experiment, percent, table
+from experiments import Experiment, percent
+from tables import Table
 
 MAX_TOKENS = 200
 GYM_TASKS = ["number_sequence", "chain_sum"]
@@ -25,23 +25,19 @@ def row(description: str, evaluations: list[dict[str, Any]]) -> list[str]:
     return [description, percent(mean("accuracy")), length, percent(mean("truncated_share"))]
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     addition = [
         evaluate_base(experiment, quickstart.CONFIG, f"addition-{seed}", {"run.seed": seed})
         for seed in quickstart.SEEDS
     ]
     rows = [row("addition (the quickstart)", addition)]
 
-    splits: dict[str, dict[str, object]] = {
-        "ASDiv, 100 steps": {"data.source": experiment.data / word_problems.DATASET},
-        "ASDiv, the split of the shorter runs": ablations.common_settings(experiment),
-    }
-    for number, (description, settings) in enumerate(splits.items()):
-        rows.append(row(description, [evaluate_base(experiment, ablations.CONFIG, f"asdiv-{number}", settings)]))
+    asdiv = evaluate_base(experiment, ablations.CONFIG, "asdiv", ablations.common_settings(experiment))
+    rows.append(row("ASDiv", [asdiv]))
 
     for task in GYM_TASKS:
         gym_tasks.write_data(experiment, task)
         settings = gym_tasks.settings_of(experiment, task) | gym_tasks.settings_for_test_set(experiment, task)
         rows.append(row(f"`{task}`", [evaluate_base(experiment, gym_tasks.CONFIG, task, settings)]))
 
-    return table(["Task", "Accuracy (%)", "Tokens per answer", "Truncated (%)"], rows)
+    return Table(["Task", "Accuracy (%)", "Tokens per answer", "Truncated (%)"], rows)

@@ -1,6 +1,7 @@
 """Races the PyTorch backend against TRL on the quickstart, for docs/performance.md."""
 
-from experiments import ROOT, Experiment, table
+from experiments import ROOT, Experiment
+from tables import Table
 from trl_race import race, row
 
 ON_TORCH: dict[str, object] = {
@@ -10,8 +11,8 @@ ON_TORCH: dict[str, object] = {
 }
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     results = race(experiment, "quickstart", str(ROOT / "deploy/quickstart.toml"), ON_TORCH, {})
-    return table(
+    return Table(
         ["Task", "Tina on `torch:cpu`", "TRL", "Speedup"], [row("GRPO on addition, 6 steps of 8 x 8", *results)]
     )

@@ -7,8 +7,9 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
-from experiments import ROOT, Experiment, set_options, table
+from experiments import ROOT, Experiment, set_options
 from gradient_filter import DATASET, SHORT_RUN
+from tables import Table
 
 GRPO_SEEDS = (1, 2, 3)
 # At its own learning rate, the quickstart is solved within a few steps, and Tina then skips most groups.
@@ -66,24 +67,24 @@ def mean_of(results: tuple[Result, ...]) -> Result:
 
 
 def row(description: str, tina: Result, trl: Result) -> list[str]:
-    return [description, str(tina), str(trl), f"**{trl.minutes / tina.minutes:.1f}**"]
+    return [description, str(tina), str(trl), f"{trl.minutes / tina.minutes:.1f}"]
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     config = str(ROOT / "deploy/quickstart.toml")
     results = {seed: race(experiment, f"addition-{seed}", config, ADDITION, {}, seed) for seed in GRPO_SEEDS}
     rows = [row(f"seed {seed}", *pair) for seed, pair in results.items()]
     means = [mean_of(program) for program in zip(*results.values(), strict=True)]
-    return table(HEAD, [row("GRPO on addition, 20 steps of 4 x 8, mean of three seeds", *means), *rows])
+    return Table(HEAD, [row("GRPO on addition, 135M, 20 steps of 4 x 8, three seeds", *means), *rows])
 
 
-def measure_sft(experiment: Experiment) -> str:
+def measure_sft(experiment: Experiment) -> Table:
     config = str(experiment.folder / "clinc.toml")
     experiment.init(experiment.data / DATASET, config)
     same = race(experiment, "intents", config, INTENTS, {})
     faster = race(experiment, "intents-faster", config, FILTERED_INTENTS, GROUP_BY_LENGTH)
     rows = [
-        row("SFT on CLINC150, 30 steps of 16", *same),
+        row("SFT on CLINC150, 135M, 30 steps of 16, one seed", *same),
         row("the same, with a faster option in each program", *faster),
     ]
-    return table(HEAD, rows)
+    return Table(HEAD, rows)

@@ -3,14 +3,15 @@
 import re
 from collections import defaultdict
 
-from experiments import Experiment, output_of_check, table
+from experiments import Experiment, output_of_check
+from tables import Table
 
 FOLDER = "math"
 # The test's name for each way of writing an answer, and the name in the docs.
 VARIANTS = {"repeated": "repeated", "otherwise": "rewritten", "changed": "changed"}
 
 
-def measure(experiment: Experiment) -> str:
+def measure(experiment: Experiment) -> Table:
     command = ["cargo", "test", "--workspace", "--test", "main", "references::", "--", "--ignored", "--nocapture"]
     output = output_of_check(command, {"TINA_DATA": str(experiment.data / FOLDER), "TINA_SHOWN": "0"})
     files: dict[str, list[tuple[float, int]]] = defaultdict(list)
@@ -22,4 +23,4 @@ def measure(experiment: Experiment) -> str:
         mean = sum(accuracy * cases for accuracy, cases in results) / total
         worst = min(accuracy for accuracy, _ in results)
         rows.append([variant, f"{total:,}", f"{mean:.2f}", f"{worst:.2f}"])
-    return table([f"Answers of {len(files['repeated'])} files", "Cases", "Accuracy (%)", "In the worst file (%)"], rows)
+    return Table([f"Answers of {len(files['repeated'])} files", "Cases", "Accuracy (%)", "In the worst file (%)"], rows)
