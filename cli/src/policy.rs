@@ -55,7 +55,11 @@ impl PolicyArgs {
             None => self.model.is_none(),
         };
         let text = first.to_string_lossy();
-        let is_run = locate_run(first).is_ok_and(|found| Run::exists(&found.path));
+        let is_run = match locate_run(first) {
+            Ok(found) => Run::exists(&found.path) || first.join(ADAPTER_CONFIG).is_file(),
+            // A mistyped adapter of an existing run must be reported, and not become a prompt.
+            Err(_) => true,
+        };
         if needs_run || is_run && text.contains(['/', '@']) {
             return true;
         }

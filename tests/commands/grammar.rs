@@ -48,6 +48,7 @@ fn every_spelling_of_an_adapter_loads_the_same_weights() {
             "--adapter runs/r/adapters/000002",
             "r@best",
             "r@step-2",
+            "runs/r/adapters/000002 --model model",
             "r@1@2",
             "--run r --adapter 2",
             "--adapter r@2",
@@ -97,6 +98,11 @@ fn commands_say_which_step_they_take() {
 
     for (line, status, words) in [
         ("sample r@last hi", 2, "`last` names no adapter"),
+        (
+            "sample r@last --model model hi",
+            2,
+            "`last` names no adapter",
+        ),
         ("sample r@9 hi", 1, "steps [1, 2, 3]"),
         ("sample r@1 --adapter 2 hi", 2, "already names an adapter"),
         (

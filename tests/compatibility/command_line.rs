@@ -104,12 +104,9 @@ fn add_usage(interface: &mut Interface, command: &str, usage: &str) {
             if name.starts_with('<') {
                 needs.push(format!("needs argument {number}"));
             }
-            // Any number of words can start here if the last argument takes the rest.
-            let count = if usage.ends_with("...") {
-                "any number"
-            } else {
-                "one"
-            };
+            // With `--model`, the prompts of `tina sample` start in the place of the run.
+            let is_list = word != name || (command == "tina sample" && number == 1);
+            let count = if is_list { "any number" } else { "one" };
             let kind = format!("{count} ({})", name.trim_matches(['<', '>', '[', ']']));
             interface.add(format!("argument {number} of `{command}`"), kind);
         }

@@ -431,7 +431,9 @@ fn an_impossible_fork_is_refused_before_anything_is_written() {
     }
     assert_refused(&up(&bench, "b", "--from a@3"), "contains a run");
     assert_refused(&up(&bench, "b", "--from a@3 --resume"), "not that fork");
-    assert_eq!(up(&bench, "b", "--from a@soon").status, Some(2));
+    for malformed in ["--from a@soon", "--from gone@soon", "--from @3"] {
+        assert_eq!(up(&bench, "b", malformed).status, Some(2), "{malformed}");
+    }
 
     std::os::unix::fs::symlink("b", bench.path("runs/alias")).unwrap();
     let onto_itself = up(&bench, "b", "--from alias@3 --overwrite");

@@ -20,7 +20,7 @@ use tina_run::{
 };
 use tokio::time::Instant;
 
-use crate::{Failure, arguments};
+use crate::Failure;
 
 /// How long a learner or rollout worker started with `--run` waits for the coordinator to write its
 /// address file, and how often it checks for the file.
@@ -131,7 +131,7 @@ pub(crate) struct Join {
     pub(crate) coordinator: Option<String>,
     /// Folder of the run, instead of --coordinator: waits for the coordinator to write its address
     /// there (cluster.advertise)
-    #[arg(long, value_name = "RUN", value_parser = arguments::whole_run(), conflicts_with = "coordinator")]
+    #[arg(long, value_name = "DIR", conflicts_with = "coordinator")]
     run: Option<PathBuf>,
     /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps
     #[arg(long, default_value = "cpu")]
@@ -155,7 +155,7 @@ impl Join {
     /// Returns the connection options. With `--run`, this waits until the coordinator has written
     /// its address, and every reconnect reads the folder again.
     pub(crate) async fn client_options(&self, role: Role) -> Result<ClientOptions, Failure> {
-        let Some(run) = self.run.as_deref().map(arguments::run_folder) else {
+        let Some(run) = self.run.clone() else {
             let coordinator = self.coordinator.as_deref().unwrap_or_default();
             let mut options = self.credentials.client_options(coordinator, role)?;
             options.run_id.clone_from(&self.run_id);

@@ -72,11 +72,11 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 }
 
 async fn improve(args: &Args, run: &Run) -> Result<ImprovementReport, Failure> {
-    let improvement = Improvement::start(run)?;
-    if !args.json {
-        // This says which step is improved.
-        run.select_adapter("best", &print_note)?;
-    }
+    let improvement = Improvement::start(run, &|line| {
+        if !args.json {
+            print_note(line);
+        }
+    })?;
 
     let lora = AdapterFolder::open(improvement.adapter_folder())?;
     let compute = args.compute.as_in_run(run.config());

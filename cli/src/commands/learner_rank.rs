@@ -10,7 +10,7 @@ use tina_rollout_worker::WorkerOptions;
 use tina_run::attempt;
 
 use crate::{
-    Failure, arguments,
+    Failure,
     cluster::{
         colocation::{self, Shutdown},
         connection::{Credentials, Reconnect},
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "URL", required_unless_present = "run")]
     learner: Option<String>,
     /// Folder of the run, instead of --learner: the address of a learner on this machine is read from there
-    #[arg(long, value_name = "RUN", value_parser = arguments::whole_run(), conflicts_with = "learner")]
+    #[arg(long, value_name = "DIR", conflicts_with = "learner")]
     run: Option<PathBuf>,
     /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, the same kind as the learner's
     #[arg(long, default_value = "cpu")]
@@ -55,9 +55,9 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let rank0 = match (&args.learner, &args.run) {
         (Some(url), _) => Rank0::At(url.clone()),
-        (None, Some(run)) => Rank0::In(arguments::run_folder(run).join(ADDRESS_FILE)),
+        (None, Some(run)) => Rank0::In(run.join(ADDRESS_FILE)),
         (None, None) => {
-            return Err("specify the learner to join: give --learner URL, or --run RUN".into());
+            return Err("specify the learner to join: give --learner URL, or --run DIR".into());
         }
     };
     let id = super::process_id(args.id.as_deref(), "learner-rank")?;

@@ -44,7 +44,8 @@ pub struct Improvement<'a> {
 impl<'a> Improvement<'a> {
     /// Checks that a run can be improved, before its model is loaded. The caller must hold the run's
     /// lock until the improvement ends.
-    pub fn start(run: &'a Run) -> Result<Self, ImproveError> {
+    /// `announce` receives a line that says which step is improved.
+    pub fn start(run: &'a Run, announce: &dyn Fn(String)) -> Result<Self, ImproveError> {
         if run.config().has_environment() {
             return Err(ImproveError::WithEnvironment);
         }
@@ -59,7 +60,7 @@ impl<'a> Improvement<'a> {
         Ok(Self {
             run,
             progress,
-            adapter_folder: run.adapter("best")?.folder,
+            adapter_folder: run.announce_adapter("best", announce)?.folder,
         })
     }
 

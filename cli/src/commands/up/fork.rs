@@ -31,8 +31,19 @@ impl ForkArgument {
         let reference =
             RunReference::parse(argument, |run| has_journal(&parent_folder(run, config)))
                 .map_err(|error| UsageError(format!("--from {}: {error}", argument.display())))?;
+        let folder = parent_folder(&reference.path, config);
+        if reference.adapter.is_none()
+            && tina_run::fork::parent_name(&folder).contains('@')
+            && !has_journal(&folder)
+        {
+            return Err(UsageError(format!(
+                "--from {}: expected a run and a step, such as runs/NAME@120",
+                argument.display()
+            )));
+        }
+
         Ok(Self {
-            folder: parent_folder(&reference.path, config),
+            folder,
             adapter: reference.adapter.unwrap_or(AdapterName::Latest),
         })
     }

@@ -101,10 +101,19 @@ impl Run {
             return Ok(None);
         }
 
+        self.announce_adapter(name, announce).map(Some)
+    }
+
+    /// Does the same as [`Run::select_adapter`] for a name that must be an adapter's.
+    pub fn announce_adapter(
+        &self,
+        name: &str,
+        announce: &dyn Fn(String),
+    ) -> Result<RunAdapter, RunError> {
         let adapter = self.adapter(name)?;
         // A path needs no explanation.
         let (Ok(name), true) = (name.parse(), adapter.is_own) else {
-            return Ok(Some(adapter));
+            return Ok(adapter);
         };
         if let Some(step) = adapter.step {
             let steps_done = self
@@ -116,6 +125,6 @@ impl Run {
             let folder = adapter.folder.file_name().unwrap_or_default();
             announce(describe(&self.folder, name, &folder.to_string_lossy()));
         }
-        Ok(Some(adapter))
+        Ok(adapter)
     }
 }
