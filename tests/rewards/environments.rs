@@ -102,6 +102,7 @@ fn a_fork_imitates_the_same_episodes_as_its_parent() {
     let options = [
         "--set=run.steps=3",
         "--set=eval.problems=0",
+        "--set=algorithm.prompts_per_step=12",
         "--set=algorithm.advantage=maxrl",
         "--set=algorithm.self_imitation=0.5",
         "--set=algorithm.entropy_bonus=1.5",

@@ -12,6 +12,10 @@ use super::{
     scores::{Scores, ScoresByReward, excess, score},
 };
 
+/// A buffer with fewer successes gets proportionally fewer draws. Otherwise the first few successes
+/// of a run would be trained on in every step, and the policy would overfit them.
+const WARMUP_SUCCESSES: f64 = 64.0;
+
 /// The best completion of a group whose scores differed.
 #[derive(Debug)]
 pub(super) struct Success {
@@ -124,7 +128,8 @@ pub(super) fn draw(
 
     // While successes are scarce, some points fall beyond the last one and draw nothing. Otherwise a lucky
     // completion would keep its weight for ever, until the policy gave no other answer.
-    let range = total.max(groups_seen as f64);
+    let warmup = (buffer.len() as f64 / WARMUP_SUCCESSES).min(1.0);
+    let range = (total / warmup).max(groups_seen as f64);
     points
         .filter_map(|point| buffer.get(cumulative.partition_point(|end| *end <= point * range)))
         .map(|(success, _)| success.target.clone())

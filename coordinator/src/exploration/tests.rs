@@ -119,21 +119,29 @@ fn successes_are_drawn_by_their_failures_per_success_on_any_scale() {
             [low; 4],
             [high; 4],
         ];
-        assert_draws(&earlier, low, [0.75, 0.25, 0.0, 0.0]);
+        assert_draws(&earlier.repeat(32), low, [0.75, 0.25, 0.0, 0.0]);
     }
 }
 
 #[test]
 fn a_success_that_the_policy_has_outgrown_is_not_drawn() {
-    assert_draws(&[RARE, [0.0, 0.4, 0.0, 0.0]], 0.5, [1.0, 0.0, 0.0, 0.0]);
+    let earlier = [RARE, [0.0, 0.4, 0.0, 0.0]].repeat(32);
+    assert_draws(&earlier, 0.5, [1.0, 0.0, 0.0, 0.0]);
 }
 
 #[test]
-fn a_lone_success_fades_and_expires() {
-    let mut earlier = vec![RARE];
-    earlier.resize(12, [0.0; 4]);
+fn a_small_buffer_gets_proportionally_fewer_draws() {
+    for (successes, share) in [(16, 0.25), (32, 0.5), (64, 1.0)] {
+        assert_draws(&vec![RARE; successes], 0.0, [share, 0.0, 0.0, 0.0]);
+    }
+}
+
+#[test]
+fn successes_that_do_not_recur_fade_and_expire() {
+    let mut earlier = vec![RARE; 32];
+    earlier.resize(12 * 32, [0.0; 4]);
     assert_draws(&earlier, 0.0, [0.25, 0.0, 0.0, 0.0]);
 
-    earlier.resize(window_steps(&config()) as usize + 1, [0.0; 4]);
+    earlier.resize(window_steps(&config()) as usize + 32, [0.0; 4]);
     assert_draws(&earlier, 0.0, [0.0; 4]);
 }
