@@ -27,6 +27,9 @@ const PENDING_EXAMPLES: usize = 256;
 /// At the start of a run, reading the rows and running their tests may each take this long.
 const QUICK_READING: Duration = Duration::from_secs(2);
 const QUICK_RUNNING: Duration = Duration::from_secs(8);
+/// The check goes on for up to this long while every test turns out to be broken. Otherwise a busy
+/// machine would start a run that can score nothing.
+const MAX_RUNNING: Duration = Duration::from_secs(60);
 const QUICK_EXAMPLES: usize = 200;
 const SHOWN_PROBLEMS: usize = 3;
 
@@ -55,7 +58,7 @@ pub enum TestCheckError {
 }
 
 impl TestCheck {
-    /// Reports tests that can't run, within seconds for a dataset of any size.
+    /// Reports tests that can't run, usually within seconds for a dataset of any size.
     ///
     /// # Errors
     /// Fails if the run's only reward can score none of the sampled examples.
@@ -152,15 +155,19 @@ async fn find_unrunnable(
     sample: Vec<Arc<Prompt>>,
 ) -> Result<TestCheck, SandboxUnavailable> {
     let checks = stream::iter(sample).map(|prompt| check_runnable(scorer, prompt));
-    let out_of_time = Box::pin(tokio::time::sleep(QUICK_RUNNING));
-    let mut checks = checks
-        .buffer_unordered(PENDING_EXAMPLES)
-        .take_until(out_of_time);
+    let mut checks = checks.buffer_unordered(PENDING_EXAMPLES);
+    let started = Instant::now();
+    let mut deadline = started + QUICK_RUNNING;
 
     let mut check = TestCheck::default();
-    while let Some(problem) = checks.try_next().await? {
+    while let Ok(Some(problem)) = tokio::time::timeout_at(deadline.into(), checks.next()).await {
         check.examples += 1;
-        check.problems.extend(problem);
+        check.problems.extend(problem?);
+        deadline = if check.problems.len() == check.examples {
+            (Instant::now() + QUICK_RUNNING).min(started + MAX_RUNNING)
+        } else {
+            started + QUICK_RUNNING
+        };
     }
     check
         .problems
