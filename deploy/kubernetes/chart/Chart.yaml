@@ -1,4 +1,4 @@
 apiVersion: v2
 name: tina
 description: A run of Tina and its rollout workers
-version: 0.2.0
+version: 0.3.0
