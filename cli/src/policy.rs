@@ -8,7 +8,7 @@ use tina_model::{
     ADAPTER_CONFIG, Adapter, AdapterFolder, Decoder, Device, Dtype, LoadOptions, OpenedModel,
     TextModel,
 };
-use tina_run::open::{ModelChoice, Run, locate_run};
+use tina_run::open::{ModelChoice, Run, run_folder};
 
 use crate::{
     Failure,
@@ -55,8 +55,9 @@ impl PolicyArgs {
             None => self.model.is_none(),
         };
         let text = first.to_string_lossy();
-        let is_run = match locate_run(first) {
-            Ok(found) => Run::exists(&found.path) || first.join(ADAPTER_CONFIG).is_file(),
+        let names_run = |path: &Path| Run::exists(&run_folder(path));
+        let is_run = match RunReference::parse(first, names_run) {
+            Ok(found) => names_run(&found.path) || first.join(ADAPTER_CONFIG).is_file(),
             // A mistyped adapter of an existing run must be reported, and not become a prompt.
             Err(_) => true,
         };

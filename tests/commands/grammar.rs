@@ -103,6 +103,8 @@ fn commands_say_which_step_they_take() {
             2,
             "`last` names no adapter",
         ),
+        // The folder `model` is not a run, so this is a prompt.
+        ("sample --model model model@x --max-tokens 1", 0, ""),
         ("sample r@9 hi", 1, "steps [1, 2, 3]"),
         ("sample r@1 --adapter 2 hi", 2, "already names an adapter"),
         (
