@@ -72,11 +72,34 @@ pub struct AdamWUpdate {
     pub weight_decay_factor: f32,
 }
 
+dispatch!(
+    fn run_adamw(
+        update: AdamWUpdate,
+        gradients: &[f32],
+        parameters: &mut [f32],
+        first: &mut [f32],
+        second: &mut [f32],
+    ) {
+        update.apply(gradients, parameters, first, second);
+    }
+);
+
 impl AdamWUpdate {
     /// Applies the AdamW step to the parameters and their two moments in place. All slices must
     /// have the same length. Every operation is rounded separately (no FMA).
     pub fn run(
         &self,
+        gradients: &[f32],
+        parameters: &mut [f32],
+        first: &mut [f32],
+        second: &mut [f32],
+    ) {
+        run_adamw(*self, gradients, parameters, first, second);
+    }
+
+    #[inline(always)]
+    fn apply(
+        self,
         gradients: &[f32],
         parameters: &mut [f32],
         first: &mut [f32],

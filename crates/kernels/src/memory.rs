@@ -9,6 +9,8 @@ use std::{
 };
 
 const HUGE: usize = 2 << 20;
+/// The allocator returns untouched pages of zeros only up to this alignment.
+const MALLOC_ALIGNMENT: usize = 16;
 
 #[cfg(target_os = "linux")]
 unsafe extern "C" {
@@ -50,6 +52,11 @@ pub fn zeros<T: ZeroBytes>(len: usize) -> Vec<T> {
     };
     if layout.size() == 0 {
         return Vec::new();
+    }
+    if layout.align() > MALLOC_ALIGNMENT {
+        // `alloc_zeroed` would write the zeros itself, and so get small pages before the advice.
+        // SAFETY: all-zero bytes are a valid `T`.
+        return filled(unsafe { std::mem::zeroed() }, len);
     }
     // SAFETY: the layout is non-empty and matches a vector of `len` values, and all-zero bytes are
     // a valid `T`.

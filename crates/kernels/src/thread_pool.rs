@@ -41,6 +41,13 @@ pub fn for_each(tasks: usize, f: impl Fn(usize) + Sync) {
     crate::operations::record_as_one(|| thread_pool().run(tasks, &f));
 }
 
+/// Does the same as [`for_each`], but gives each thread a range of consecutive tasks. A task can
+/// then prefetch the next one's data into the right core's cache. A thread that has finished its
+/// range takes tasks from the others.
+pub fn for_each_in_ranges(tasks: usize, f: impl Fn(usize) + Sync) {
+    crate::operations::record_as_one(|| thread_pool().run_in_ranges(tasks, &f));
+}
+
 /// Calls `f(i, chunk i)` for the chunks of `size` elements of `values`, like [`for_each`]. The last
 /// chunk may be shorter.
 pub fn for_each_chunk<T: Send>(values: &mut [T], size: usize, f: impl Fn(usize, &mut [T]) + Sync) {
@@ -254,6 +261,31 @@ impl ThreadPool {
         }
     }
 
+    fn run_in_ranges(&self, tasks: usize, f: &(dyn Fn(usize) + Sync)) {
+        let ranges = tasks.min(self.workers + 1);
+        if ranges == tasks {
+            return self.run(tasks, f);
+        }
+
+        let start = |range: usize| range * tasks / ranges;
+        let next: Vec<_> = (0..ranges)
+            .map(|range| Line(AtomicUsize::new(start(range))))
+            .collect();
+        self.run(ranges, &|own| {
+            for range in (own..ranges).chain(0..own) {
+                // This writes nothing to a finished range's counter, which all threads then share.
+                let end = start(range + 1);
+                let claim = |task| (task < end).then_some(task + 1);
+                let counter = &next[range].0;
+                while let Ok(task) =
+                    counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim)
+                {
+                    f(task);
+                }
+            }
+        });
+    }
+
     /// Blocks until every worker has left the current parallel loop. The loop must already be
     /// closed to new workers.
     fn wait_for_workers(&self) {
@@ -391,6 +423,18 @@ mod tests {
         for tasks in [0, 1, 2, 3, 17, 1000] {
             let counts: Vec<AtomicUsize> = (0..tasks).map(|_| AtomicUsize::new(0)).collect();
             for_each(tasks, |i| {
+                counts[i].fetch_add(1, Ordering::Relaxed);
+            });
+            assert!(counts.iter().all(|c| c.load(Ordering::Relaxed) == 1));
+        }
+    }
+
+    #[test]
+    fn every_task_of_every_range_runs_once() {
+        let thread_pool = ThreadPool::start(3);
+        for tasks in [0, 1, 3, 4, 17, 1000] {
+            let counts: Vec<AtomicUsize> = (0..tasks).map(|_| AtomicUsize::new(0)).collect();
+            thread_pool.run_in_ranges(tasks, &|i| {
                 counts[i].fetch_add(1, Ordering::Relaxed);
             });
             assert!(counts.iter().all(|c| c.load(Ordering::Relaxed) == 1));

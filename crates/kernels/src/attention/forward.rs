@@ -162,15 +162,20 @@ pub(super) fn attend_at(
         parts: Shared::new(&mut part_memory),
     };
     let room = ROWS * (STRIDE + 3 * shape.padded);
-    thread_pool::for_each(tasks.len(), |i| {
-        // Later rows attend to more keys. Their tasks run first, so that the threads end together.
-        let task = &tasks[tasks.len() - 1 - i];
+    let compute = |task: &Task| {
         if call.is_prefill(task) {
             prefill::compute(level, &call, task);
         } else {
             with_scratch(room, |scratch| block(level, &call, task, scratch));
         }
-    });
+    };
+    if tasks.iter().any(|task| call.is_prefill(task)) {
+        // Later rows attend to more keys. Their tasks run first, so that the threads end together.
+        thread_pool::for_each(tasks.len(), |i| compute(&tasks[tasks.len() - 1 - i]));
+    } else {
+        // Decoding is bound by memory, and each task prefetches the keys of the next head.
+        thread_pool::for_each_in_ranges(tasks.len(), |i| compute(&tasks[i]));
+    }
     if parts > 0 {
         join(level, &call, &tasks);
     }

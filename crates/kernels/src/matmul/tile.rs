@@ -191,18 +191,21 @@ pub(super) unsafe fn run(job: &Job<'_>) {
     // runs a task.
     let panels = job.columns.div_ceil(LANES);
     let unit = width(job, panels);
-    let tasks = task_count(job.rows, job.inner, job.columns);
+    // Every block of rows reads all weights, so few rows are only split to keep the threads busy.
+    let fewest_tasks = task_count(job.rows, job.inner, job.columns).min(2 * thread_pool::threads());
     let row_blocks = job
         .rows
         .div_ceil(BLOCK_ROWS)
-        .max(tasks.div_ceil(panels.div_ceil(unit)));
+        .max(fewest_tasks.div_ceil(panels.div_ceil(unit)));
     let block = job.rows.div_ceil(row_blocks).next_multiple_of(job.height);
     let row_blocks = job.rows.div_ceil(block);
-    let run = panels
-        .div_ceil(tasks.div_ceil(row_blocks))
+
+    // Tasks are as small as is worthwhile, so that the threads finish together.
+    let run = TASK
+        .div_ceil(block.max(8) * job.inner * LANES)
         .next_multiple_of(unit);
     let runs = panels.div_ceil(run);
-    thread_pool::for_each(row_blocks * runs, |task| {
+    thread_pool::for_each_in_ranges(row_blocks * runs, |task| {
         let (first, from) = (task / runs * block, task % runs * run);
         let rows = first..job.rows.min(first + block);
         let panels = from..panels.min(from + run);
@@ -276,7 +279,7 @@ impl KSlice {
     /// range in each panel, so each tile prefetches a part of one panel.
     fn prefetch_next_slice(&self, job: &Job<'_>, tile: usize, tiles: usize) -> (usize, usize) {
         let parts = tiles / self.width;
-        if parts < 2 || tile >= parts * self.width || !matches!(job.kind, Kind::Blocks(_)) {
+        if tiles < 2 || tile >= parts * self.width || !matches!(job.kind, Kind::Blocks(_)) {
             return (0, 0);
         }
 
