@@ -31,6 +31,9 @@ const LONG_SPIN_TIME: Duration = Duration::from_micros(200);
 /// While busy-waiting, a thread reads the clock once per `POLLS_PER_CLOCK_READ` polls, which is
 /// about once per microsecond.
 const POLLS_PER_CLOCK_READ: u32 = 64;
+/// The number of other ranges from which a thread takes tasks. If all of many threads looked at
+/// every range, that would cost more than a small matmul.
+const HELPED_RANGES: usize = 7;
 
 /// Calls `f(0)`, `f(1)`, ... `f(tasks - 1)` once each, on all threads including the caller's, and returns when all are
 /// done. Any thread may run any task, at any time.
@@ -43,7 +46,7 @@ pub fn for_each(tasks: usize, f: impl Fn(usize) + Sync) {
 
 /// Does the same as [`for_each`], but gives each thread a range of consecutive tasks. A task can
 /// then prefetch the next one's data into the right core's cache. A thread that has finished its
-/// range takes tasks from the others.
+/// range takes tasks from its neighbours.
 pub fn for_each_in_ranges(tasks: usize, f: impl Fn(usize) + Sync) {
     crate::operations::record_as_one(|| thread_pool().run_in_ranges(tasks, &f));
 }
@@ -272,7 +275,7 @@ impl ThreadPool {
             .map(|range| Line(AtomicUsize::new(start(range))))
             .collect();
         self.run(ranges, &|own| {
-            for range in (own..ranges).chain(0..own) {
+            for range in (own..ranges).chain(0..own).take(1 + HELPED_RANGES) {
                 // This writes nothing to a finished range's counter, which all threads then share.
                 let end = start(range + 1);
                 let claim = |task| (task < end).then_some(task + 1);
@@ -431,8 +434,8 @@ mod tests {
 
     #[test]
     fn every_task_of_every_range_runs_once() {
-        let thread_pool = ThreadPool::start(3);
-        for tasks in [0, 1, 3, 4, 17, 1000] {
+        let thread_pool = ThreadPool::start(HELPED_RANGES + 3);
+        for tasks in [0, 1, 10, 11, 17, 1000] {
             let counts: Vec<AtomicUsize> = (0..tasks).map(|_| AtomicUsize::new(0)).collect();
             thread_pool.run_in_ranges(tasks, &|i| {
                 counts[i].fetch_add(1, Ordering::Relaxed);

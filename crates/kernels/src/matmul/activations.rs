@@ -118,6 +118,10 @@ fn round_row_avx512(x: &[f32], rounding: Rounding, out: &mut [RowBlock], stride:
                 _mm512_loadu_ps(x[PAIRS..].as_ptr()),
             )
         };
+        // The hardware's prefetcher stops at the end of each page.
+        let next_page = x.as_ptr().wrapping_byte_add(4096);
+        _mm_prefetch::<_MM_HINT_T1>(next_page.cast());
+        _mm_prefetch::<_MM_HINT_T1>(next_page.wrapping_add(PAIRS).cast());
         let magnitude = |x| _mm512_castps_si512(_mm512_abs_ps(x));
         let most = _mm512_reduce_max_epu32(_mm512_max_epu32(magnitude(low), magnitude(high)));
         let most = f32::from_bits(most);

@@ -112,6 +112,7 @@ mod x86 {
         unsafe fn dots<const H: usize, const P: usize>(
             x: *const RowBlock,
             blocks: [*const f32; P],
+            _before_pair: &impl Fn(usize),
         ) -> [[V::Words; P]; H] {
             let mut dots = [[V::zero(); P]; H];
             // SAFETY: there are `H` blocks at x, and each block of weights has eight cache lines

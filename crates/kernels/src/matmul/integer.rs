@@ -162,7 +162,11 @@ impl Levels for Byte {
 
 /// A way to compute the integer sums of one quantization block.
 pub(super) trait BlockDots<V: Integers, L: Levels> {
+    /// Whether a block's prefetches are spread over its pairs, instead of being issued at once.
+    const SPREADS_PREFETCHES: bool = false;
+
     /// Returns the sums of products of `H` rows with the 16 columns of each of `P` blocks.
+    /// With `SPREADS_PREFETCHES`, it must call `before_pair` with the number of each pair.
     ///
     /// # Safety
     /// `x` must point to `H` consecutive blocks, the blocks of weights must be readable, and the
@@ -170,6 +174,7 @@ pub(super) trait BlockDots<V: Integers, L: Levels> {
     unsafe fn dots<const H: usize, const P: usize>(
         x: *const RowBlock,
         blocks: [*const f32; P],
+        before_pair: &impl Fn(usize),
     ) -> [[V::Words; P]; H];
 }
 
@@ -177,10 +182,15 @@ pub(super) trait BlockDots<V: Integers, L: Levels> {
 struct Pairs<const VNNI: bool>;
 
 impl<V: Integers, L: Levels, const VNNI: bool> BlockDots<V, L> for Pairs<VNNI> {
+    // This gains with AVX-512 but without VNNI, where the load ports have time to spare.
+    const SPREADS_PREFETCHES: bool =
+        !VNNI && V::REGISTERS == 32 && matches!(L::BITS, Width::Sixteen);
+
     #[inline(always)]
     unsafe fn dots<const H: usize, const P: usize>(
         x: *const RowBlock,
         blocks: [*const f32; P],
+        before_pair: &impl Fn(usize),
     ) -> [[V::Words; P]; H] {
         let mut dots = [[V::zero(); P]; H];
         // Without VNNI the first step needs no addition, so it is compiled apart from the loop.
@@ -188,10 +198,10 @@ impl<V: Integers, L: Levels, const VNNI: bool> BlockDots<V, L> for Pairs<VNNI> {
         // SAFETY: this function has the contract of `four_steps`, and `four` is below 4.
         unsafe {
             if !VNNI {
-                four_steps::<V, L, H, P, VNNI>(x, blocks, 0, &mut dots);
+                four_steps::<V, L, H, P, VNNI>(x, blocks, 0, &mut dots, before_pair);
             }
             for four in peeled..PAIRS / 4 {
-                four_steps::<V, L, H, P, VNNI>(x, blocks, four, &mut dots);
+                four_steps::<V, L, H, P, VNNI>(x, blocks, four, &mut dots, before_pair);
             }
         }
         dots
@@ -208,12 +218,17 @@ unsafe fn four_steps<V: Integers, L: Levels, const H: usize, const P: usize, con
     blocks: [*const f32; P],
     four: usize,
     dots: &mut [[V::Words; P]; H],
+    before_pair: &impl Fn(usize),
 ) {
     // SAFETY: this function has the contract of `step`.
     unsafe {
+        before_pair(4 * four);
         step::<V, L, H, P, VNNI, 0>(x, blocks, four, dots);
+        before_pair(4 * four + 1);
         step::<V, L, H, P, VNNI, 1>(x, blocks, four, dots);
+        before_pair(4 * four + 2);
         step::<V, L, H, P, VNNI, 2>(x, blocks, four, dots);
+        before_pair(4 * four + 3);
         step::<V, L, H, P, VNNI, 3>(x, blocks, four, dots);
     }
 }
@@ -258,6 +273,23 @@ unsafe fn step<
 /// than multiplying by it.
 const AHEAD: usize = 4;
 
+/// Brings one pair's share of the next blocks of x and w from the L2 into the L1 cache.
+#[inline(always)]
+fn prefetch_operands<V: Lanes, const H: usize, const P: usize>(
+    x: *const RowBlock,
+    blocks: [*const f32; P],
+    pair: usize,
+) {
+    const LINES_AHEAD: usize = 20;
+
+    let bytes_per_pair = H * size_of::<RowBlock>() / PAIRS;
+    let later_rows = x.wrapping_add(2 * H);
+    V::prefetch_to_l1(later_rows.wrapping_byte_add(pair * bytes_per_pair).cast());
+    for block in blocks {
+        V::prefetch_to_l1(block.wrapping_add((pair + LINES_AHEAD) * LANES));
+    }
+}
+
 /// Multiplies `H` rows of x by `P` panels (16 columns each) of quantized weights, and applies the
 /// epilogue.
 ///
@@ -291,17 +323,22 @@ pub(super) unsafe fn multiply<
                     V::prefetch(blocks[0].wrapping_add((AHEAD * lines + line) * LANES));
                 }
             }
-            for line in 0..tile.fetch_lines {
-                V::prefetch(
-                    tile.fetch
-                        .wrapping_add((b * tile.fetch_lines + line) * LANES),
-                );
+            let fetch = tile.fetch.wrapping_add(b * tile.fetch_lines * LANES);
+            if !D::SPREADS_PREFETCHES {
+                for line in 0..tile.fetch_lines {
+                    V::prefetch(fetch.wrapping_add(line * LANES));
+                }
             }
             if b < H && tile.last {
                 prefetch_output_row::<V, P>(tile, b);
             }
             let x = tile.x.add(b * tile.x_stride).cast::<RowBlock>();
-            let dots = D::dots::<H, P>(x, blocks);
+            let dots = D::dots::<H, P>(x, blocks, &|pair| {
+                if D::SPREADS_PREFETCHES {
+                    V::prefetch(fetch.wrapping_add(pair * tile.fetch_lines * (LANES / PAIRS)));
+                    prefetch_operands::<V, H, P>(x, blocks, pair);
+                }
+            });
             for p in 0..P {
                 let d = L::scales::<V>(blocks[p]);
                 for r in 0..H {

@@ -22,9 +22,6 @@ const BLOCK_ROWS: usize = 96;
 const BLOCK_BYTES: usize = 4096;
 /// The maximum width, in panels of 16 columns, of a register tile that has more than four rows.
 const TILE_PANELS: usize = 3;
-/// Integer matmuls with AVX-512 but without VNNI use wide tiles from this many rows on. With fewer
-/// rows, loading the weights dominates, and wide tiles gain little or are slower.
-const MIN_WIDE_ROWS: usize = 24;
 /// The maximum number of cache lines that a tile prefetches for each step along K.
 pub(super) const MAX_LINES: usize = 3;
 /// The minimum number of multiplications per thread pool task, which is a few microseconds of work.
@@ -145,10 +142,20 @@ pub(super) struct Tile<'a> {
 pub(super) fn height(level: SimdLevel, kind: Kind, rows: usize) -> usize {
     let full = kernel::rows(level, kind);
     // The wide kernel exists only at the full height, and gains more than a short last tile loses.
-    if is_avx512_without_vnni(level, kind) && rows >= MIN_WIDE_ROWS {
+    if is_avx512_without_vnni(level, kind) && rows >= min_wide_rows(kind) {
         return full;
     }
     rows.div_ceil(rows.div_ceil(full))
+}
+
+/// Integer matmuls with AVX-512 but without VNNI use wide tiles from this many rows on. With fewer
+/// rows, loading the weights dominates. The 16-bit kernel hides more of that by its prefetches.
+fn min_wide_rows(kind: Kind) -> usize {
+    if kind == Kind::Blocks(Width::Sixteen) {
+        16
+    } else {
+        24
+    }
 }
 
 /// Whether this is an integer matmul with AVX-512, on a processor without VNNI.
@@ -160,7 +167,7 @@ fn is_avx512_without_vnni(level: SimdLevel, kind: Kind) -> bool {
 /// be computed.
 fn width(job: &Job<'_>, left: usize) -> usize {
     let (level, kind) = (job.level, job.kind);
-    if job.rows < MIN_WIDE_ROWS && is_avx512_without_vnni(level, kind) {
+    if job.rows < min_wide_rows(kind) && is_avx512_without_vnni(level, kind) {
         return 1;
     }
     // Split four remaining panels as 2 + 2 instead of 3 + 1, because a tile that is one panel wide
@@ -201,9 +208,8 @@ pub(super) unsafe fn run(job: &Job<'_>) {
     let row_blocks = job.rows.div_ceil(block);
 
     // Tasks are as small as is worthwhile, so that the threads finish together.
-    let run = TASK
-        .div_ceil(block.max(8) * job.inner * LANES)
-        .next_multiple_of(unit);
+    let unit_work = block.max(8) * job.inner * LANES * unit;
+    let run = (TASK / unit_work).max(1) * unit;
     let runs = panels.div_ceil(run);
     thread_pool::for_each_in_ranges(row_blocks * runs, |task| {
         let (first, from) = (task / runs * block, task % runs * run);
