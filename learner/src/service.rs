@@ -22,7 +22,7 @@ use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
-use tina_base::{device::DeviceName, threads::run_blocking};
+use tina_base::{device::DeviceName, host::is_loopback_url, threads::run_blocking};
 use tina_config::RunConfig;
 use tina_model::{Device, OperationCounter, Updates};
 use tina_net::{
@@ -73,6 +73,8 @@ pub struct LearnerOptions {
     pub listen: ListenOptions,
     /// A rollout worker in this process pauses while a step needs their device.
     pub updates: Updates,
+    /// Whether the coordinator has started this process.
+    pub is_supervised: bool,
 }
 
 impl LearnerOptions {
@@ -87,6 +89,7 @@ impl LearnerOptions {
             give_up_after: Duration::from_secs(120),
             listen: ListenOptions::default(),
             updates: Updates::default(),
+            is_supervised: false,
         }
     }
 }
@@ -194,6 +197,11 @@ enum Activity {
 }
 
 impl Learner {
+    fn uploads(&self, session: &Session<Self>) -> GrpcTransport {
+        let is_local = self.options.is_supervised && is_loopback_url(&self.options.coordinator.url);
+        session.adapters().with_local_uploads(is_local)
+    }
+
     /// Serves the coordinator, reconnecting as needed, until the run is over. Returns the reason
     /// for stopping. The future is boxed so that it is compiled once, in this crate, and not in
     /// every program that awaits it.
@@ -561,7 +569,7 @@ impl Role for Learner {
                         let version = run.version.clone();
                         let bytes = run.trainer.adapter_file().map_err(LearnerError::from)?;
                         self.activity = Activity::Idle { step: version.step };
-                        publishing = Some(publish(session.adapters(), version, bytes, message).boxed());
+                        publishing = Some(publish(self.uploads(session), version, bytes, message).boxed());
                     }
                     let now = std::time::Instant::now();
                     self.is_checkpoint_due = self.run.as_ref().is_some_and(|run| run.is_checkpoint_due(now));

@@ -51,6 +51,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let coordinator = join.client_options(Role::Learner).await?;
     let mut options = LearnerOptions::new(coordinator, join.id(Role::Learner)?);
     options.device = join.device;
+    options.is_supervised = join.exit_with_parent.is_some();
     options.give_up_after = join.reconnect.timeout();
     options.state_dir.clone_from(&args.state_dir);
     options.listen = ListenOptions {

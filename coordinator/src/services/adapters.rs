@@ -32,7 +32,7 @@ impl adapters_server::Adapters for Service {
         &self,
         request: Request<Streaming<AdapterChunk>>,
     ) -> Result<Response<PublishReply>, Status> {
-        let reply = self.0.adapters.receive(request.into_inner()).await?;
+        let reply = self.0.adapters.publish(request).await?.into_inner();
         if let (Some(store), Some(version)) = (&self.0.store, &reply.version)
             && let Some(bytes) = self.0.adapters.get(&version.digest)
         {

@@ -2,7 +2,7 @@
 //!
 //! [`GrpcTransport`] works everywhere. It sends chunks over the `Adapters` service, checks sizes
 //! before it allocates memory, resumes after a broken stream, and accepts an adapter only if its
-//! SHA-256 matches, or if [the parent process](GrpcTransport::fetch_from_parent) has checked that.
+//! SHA-256 matches. Only a coordinator and the processes that it starts rely on each other's hash.
 //! [`AdapterStore`] is the server side. Between GPUs of one machine, an adapter
 //! may be sent over [NCCL](crate::gpu_link) instead.
 
@@ -20,7 +20,7 @@ use tina_proto::{
     version::BadDigest,
 };
 use tokio::time::timeout;
-use tonic::{Code, Request, Status, transport::Channel};
+use tonic::{Code, Request, Status, metadata::MetadataValue, transport::Channel};
 use tracing::{debug, warn};
 
 use crate::{
@@ -39,6 +39,9 @@ pub const CHUNK_BYTES: usize = 512 << 10;
 pub const MAX_ADAPTER_BYTES: u64 = 4 << 30;
 /// The number of consecutive attempts without progress after which an adapter transfer fails.
 const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 6;
+
+/// The metadata key that marks the uploads of [`GrpcTransport::with_local_uploads`].
+const LOCAL_UPLOAD_KEY: &str = "tina-local-upload";
 
 /// An adapter transfer failed. `version` is the requested policy version.
 #[derive(Debug, thiserror::Error)]
@@ -97,6 +100,7 @@ pub struct GrpcTransport {
     longest_wait: Duration,
     /// How long a fetch waits for the next chunk before it retries.
     chunk_deadline: Duration,
+    has_local_uploads: bool,
 }
 
 /// A temporary failure of a transfer.
@@ -201,6 +205,7 @@ impl GrpcTransport {
             limit: MAX_ADAPTER_BYTES,
             longest_wait: backoff::MAX_DELAY,
             chunk_deadline: CHUNK_DEADLINE,
+            has_local_uploads: false,
         }
     }
 
@@ -209,6 +214,14 @@ impl GrpcTransport {
     #[must_use]
     pub fn with_limit(mut self, bytes: u64) -> Self {
         self.limit = bytes;
+        self
+    }
+
+    /// Declares that uploads go over loopback to the coordinator that started this process. The bytes
+    /// don't leave the machine, so the coordinator doesn't hash them again.
+    #[must_use]
+    pub fn with_local_uploads(mut self, is_local: bool) -> Self {
+        self.has_local_uploads = is_local;
         self
     }
 
@@ -299,7 +312,7 @@ impl GrpcTransport {
         }
     }
 
-    /// Uploads the adapter. Returns once the server has all of it and has verified its digest.
+    /// Uploads the adapter. Returns once the server has all of it and has accepted it.
     pub async fn publish(
         &self,
         version: &PolicyVersion,
@@ -331,13 +344,13 @@ impl GrpcTransport {
         deadline: Duration,
     ) -> Result<u64, AttemptError> {
         let mut client = self.client.clone();
-        let reply = within(
-            deadline,
-            "reply",
-            version,
-            client.publish(Request::new(chunks)),
-        )
-        .await?;
+        let mut request = Request::new(chunks);
+        if self.has_local_uploads {
+            request
+                .metadata_mut()
+                .insert(LOCAL_UPLOAD_KEY, MetadataValue::from_static("1"));
+        }
+        let reply = within(deadline, "reply", version, client.publish(request)).await?;
         Ok(reply.into_inner().held)
     }
 }

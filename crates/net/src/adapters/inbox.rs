@@ -32,7 +32,7 @@ pub(super) enum Publication {
     /// The upload is incomplete: the sender stopped early, or only asked how many bytes the server
     /// already has. `held` is that byte count, which the reply reports.
     Held { version: PolicyVersion, held: u64 },
-    /// The whole adapter arrived and was verified. The caller stores it, then replies with its
+    /// The whole adapter arrived and was accepted. The caller stores it, then replies with its
     /// size.
     Complete {
         version: PolicyVersion,
@@ -93,11 +93,12 @@ impl Inbox {
     }
 
     /// Receives one adapter upload. The `stored` callback returns an adapter's size if the server
-    /// already has that adapter.
+    /// already has that adapter. A local upload isn't hashed.
     pub(super) async fn receive(
         &self,
         mut stream: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
         stored: impl FnOnce(&PolicyVersion) -> Option<u64>,
+        is_local: bool,
     ) -> Result<Publication, Status> {
         let _place = self.streams.try_acquire().map_err(|_| {
             Status::resource_exhausted("too many adapters are being published at once; retry later")
@@ -133,6 +134,9 @@ impl Inbox {
                 let held = assembly.held();
                 return Ok(Publication::Held { version, held });
             };
+            if is_local {
+                assembly.skip_digest_check();
+            }
             if let Err(error) = assembly.push(chunk) {
                 receiving.assembly = None;
                 return Err(error.into());

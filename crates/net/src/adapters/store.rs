@@ -8,14 +8,14 @@ use std::{
 };
 
 use futures::Stream;
-use tina_base::digest::hex;
+use tina_base::{digest::hex, host::is_loopback_ip};
 use tina_proto::v1::{
     AdapterChunk, AdapterRequest, PolicyVersion, PublishReply, adapters_server::Adapters,
 };
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    chunks,
+    LOCAL_UPLOAD_KEY, chunks,
     inbox::{Inbox, Publication},
 };
 
@@ -86,11 +86,19 @@ impl AdapterStore {
         &self,
         chunks: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
     ) -> Result<PublishReply, Status> {
+        self.receive_from(chunks, false).await
+    }
+
+    async fn receive_from(
+        &self,
+        chunks: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
+        is_local: bool,
+    ) -> Result<PublishReply, Status> {
         let stored = |version: &PolicyVersion| {
             let bytes = self.get(&version.digest)?;
             Some(bytes.len() as u64)
         };
-        let (version, held) = match self.inbox.receive(chunks, stored).await? {
+        let (version, held) = match self.inbox.receive(chunks, stored, is_local).await? {
             Publication::Held { version, held } => (version, held),
             Publication::Complete { version, bytes } => {
                 let held = bytes.len() as u64;
@@ -101,6 +109,13 @@ impl AdapterStore {
         let version = Some(version);
         Ok(PublishReply { version, held })
     }
+}
+
+fn is_local_upload<T>(request: &Request<T>) -> bool {
+    request.metadata().contains_key(LOCAL_UPLOAD_KEY)
+        && request
+            .remote_addr()
+            .is_some_and(|peer| is_loopback_ip(peer.ip()))
 }
 
 #[tonic::async_trait]
@@ -125,14 +140,38 @@ impl Adapters for AdapterStore {
         &self,
         request: Request<Streaming<AdapterChunk>>,
     ) -> Result<Response<PublishReply>, Status> {
-        let reply = self.receive(request.into_inner()).await?;
+        let is_local = is_local_upload(&request);
+        let reply = self.receive_from(request.into_inner(), is_local).await?;
         Ok(Response::new(reply))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tonic::transport::server::TcpConnectInfo;
+
     use super::*;
+
+    #[test]
+    fn only_a_marked_upload_over_loopback_is_local() {
+        let is_local = |peer: &str, is_marked: bool| {
+            let mut request = Request::new(());
+            request.extensions_mut().insert(TcpConnectInfo {
+                local_addr: None,
+                remote_addr: peer.parse().ok(),
+            });
+            if is_marked {
+                request
+                    .metadata_mut()
+                    .insert(LOCAL_UPLOAD_KEY, "1".parse().unwrap());
+            }
+            is_local_upload(&request)
+        };
+        assert!(is_local("127.0.0.1:9", true));
+        assert!(!is_local("127.0.0.1:9", false));
+        assert!(!is_local("192.0.2.1:9", true));
+        assert!(!is_local("unknown", true));
+    }
 
     #[test]
     fn the_policy_s_adapter_stays_whatever_is_published_and_goes_after_the_next() {

@@ -321,21 +321,21 @@ async fn the_inbox_refuses_a_publication_that_names_no_version_or_lies() {
         ..AdapterChunk::default()
     };
     let status = inbox
-        .receive(stream::iter([Ok(nameless)]), |_| None)
+        .receive(stream::iter([Ok(nameless)]), |_| None, false)
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     bytes[0] ^= 1;
     let lie = chunk(&version, 0, 100, &bytes);
     let status = inbox
-        .receive(stream::iter([Ok(lie)]), |_| None)
+        .receive(stream::iter([Ok(lie)]), |_| None, false)
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::DataLoss);
     // No bytes of the corrupt upload are kept.
     let probe = chunk(&version, 0, 100, b"");
     let answer = inbox
-        .receive(stream::iter([Ok(probe)]), |_| None)
+        .receive(stream::iter([Ok(probe)]), |_| None, false)
         .await
         .unwrap();
     assert_eq!(answer, Publication::Held { version, held: 0 });
