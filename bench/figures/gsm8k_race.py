@@ -7,7 +7,7 @@ from tables import Table
 from trl_race import HEAD, race_output
 
 DATASET = "gsm8k_train.jsonl"
-STEPS = 2
+STEPS = 4
 # TRL keeps the activations of four completions at a time. A whole step wouldn't fit into 24 GB.
 TRL_PASSES = 8
 KL_BETAS = {"with a KL penalty": 0.04, "without a KL penalty": 0.0}

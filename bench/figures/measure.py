@@ -25,6 +25,7 @@ import gsm8k_360m
 import gsm8k_exploration
 import gsm8k_race
 import gym_tasks
+import kl_subsample
 import layouts
 import learning
 import long_sums
@@ -83,6 +84,7 @@ TABLES = {
     "trl_race": Benchmark(trl_race.measure),
     "trl_race_sft": Benchmark(trl_race.measure_sft, (gradient_filter.DATASET,)),
     "torch_race": Benchmark(torch_race.measure),
+    "kl_subsample": Benchmark(kl_subsample.measure),
     "gradient_filter": Benchmark(gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Benchmark(tasks.measure, tasks.DATASETS),
     "recipe": Benchmark(recipe.measure, recipe.DATASETS),

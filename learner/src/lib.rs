@@ -24,6 +24,7 @@ mod entropy_bonus;
 mod error;
 mod grammars;
 mod host;
+mod kl_subsample;
 mod model;
 mod objective;
 pub mod ranks;

@@ -163,7 +163,7 @@ fn shorten_prompt(sequence: TrainingSequence, prefix: &Arc<[u32]>) -> TrainingSe
     }
 }
 
-fn token_advantages(sequences: &[TrainingSequence]) -> impl Iterator<Item = f64> {
+pub(crate) fn token_advantages(sequences: &[TrainingSequence]) -> impl Iterator<Item = f64> {
     sequences
         .iter()
         .flat_map(|sequence| (0..sequence.target_count()).map(|token| sequence.advantage.at(token)))

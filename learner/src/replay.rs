@@ -52,6 +52,10 @@ impl LearnerRun {
         self.use_model(with_recorded_settings(&current, recorded))?;
         let result = self.step(batch, progress);
         self.use_model(current)?;
+        // The step has sized the memory for activations by the recorded settings.
+        if result.is_ok() {
+            self.share_adapter();
+        }
 
         // Workers verify the adapter with the run's current probe.
         Ok(StepResult {

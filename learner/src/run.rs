@@ -1,9 +1,10 @@
 //! Starts and resumes the training state of a run, which wraps a [`Trainer`]. The training steps
-//! are in [`crate::step`], and `saving` takes its checkpoints.
+//! are in [`crate::step`], `saving` takes its checkpoints, and `sharing` serves a colocated worker.
 
 mod saving;
+mod sharing;
 
-use std::time::Instant;
+use std::{thread, time::Instant};
 
 use tina_base::device::DeviceName;
 use tina_model::{Adapter, AdapterFolder, Distribution, PassShape, StepMemory};
@@ -22,16 +23,6 @@ use crate::{
     reference::ReferenceAdapter,
     seed,
 };
-
-/// Activations from sampling are kept only if there is room for one in this many of the tokens that
-/// a step may sample. Most completions end well before their limit, so this covers much of a step.
-const TOKENS_PER_KEPT_TOKEN: usize = 4;
-
-/// Returns `room`, or 0 if that many bytes hold too few of a step's tokens to save much time.
-fn useful_room(room: usize, token_bytes: usize, step_tokens: usize) -> usize {
-    let needed = token_bytes.saturating_mul(step_tokens / TOKENS_PER_KEPT_TOKEN);
-    if room >= needed { room } else { 0 }
-}
 
 /// The training state of a run. It survives reconnects to the coordinator.
 #[derive(Debug)]
@@ -220,21 +211,23 @@ impl LearnerRun {
             is_unconfirmed: false,
             seconds_checkpoint: 0.0,
         };
-        run.share_adapter(&run.version);
         run.probe_logprobs = run.probe()?;
+        run.share_adapter();
         tina_trainer::memory::load_kernels(&run.model.decoder, run.trainer.adapter())?;
         run.log_memory();
         Ok(run)
     }
 
+    fn largest_pass(&self) -> PassShape {
+        let longest = self.model.settings.max_sequence_tokens;
+        // A sequence that exceeds the token budget gets a micro-batch of its own.
+        PassShape::at_most(self.model.pass_tokens().max(longest), longest)
+    }
+
     /// Returns the memory estimate for the largest micro-batch, and the memory limit for a step.
     fn step_memory(&self) -> (StepMemory, Option<usize>) {
-        let settings = &self.model.settings;
-        let train = &settings.train;
-        let longest = settings.max_sequence_tokens;
-        // A sequence that exceeds the token budget gets a micro-batch of its own.
-        let rows = self.model.pass_tokens().max(longest);
-        let shape = PassShape::at_most(rows, longest);
+        let train = &self.model.settings.train;
+        let shape = self.largest_pass();
         let decoder = &self.model.decoder;
         let memory = estimate_step(decoder, self.trainer.adapter(), &train.loss, &shape, 1);
         (memory, step_limit(decoder, train.memory))
@@ -268,23 +261,15 @@ impl LearnerRun {
         Self::open(self.model, self.checkpoints, resume)
     }
 
-    /// Shares the adapter with a rollout worker in this process, which avoids serializing it for
-    /// weight sync. The worker may use half of the spare memory to keep activations for training.
-    /// Training can't reuse them with dropout or off-policy sampling, so then it keeps none. It
-    /// also keeps none if they would cover too little of a step to be worth their memory.
-    pub(crate) fn share_adapter(&self, version: &PolicyVersion) {
-        let decoder = &self.model.decoder;
-        let adapter = self.trainer.adapter();
-        let (memory, limit) = self.step_memory();
-        let train = &self.model.settings.train;
-        let room = if train.algorithm.max_staleness == 0 && train.lora.dropout == 0.0 {
-            limit.unwrap_or(0).saturating_sub(memory.peak(usize::MAX)) / 2
-        } else {
-            0
-        };
-        let token = decoder.pass_memory(&PassShape::at_most(1, 1), Some(adapter.config()));
-        let room = useful_room(room, token.activations(token.layers), train.step_tokens());
-        decoder.share_adapter(&version.digest, adapter, room);
+    /// Computes the probe while another thread hashes the adapter, which can't use several cores.
+    pub(crate) fn probe_while_hashing(&self) -> Result<Vec<f32>, LearnerError> {
+        let trainer = &self.trainer;
+        thread::scope(|scope| {
+            // The trainer caches the digest. If this fails, the next call tries again and reports it.
+            let _hashing =
+                thread::Builder::new().spawn_scoped(scope, || trainer.adapter_digest().is_ok());
+            self.probe()
+        })
     }
 
     pub(crate) fn probe(&self) -> Result<Vec<f32>, LearnerError> {
@@ -326,17 +311,5 @@ impl LearnerRun {
         }
         warnings.retain(|warning| !warning.is_empty());
         warnings.join("; ")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn activations_are_kept_only_if_they_cover_a_quarter_of_a_step() {
-        assert_eq!(useful_room(2_500, 100, 100), 2_500);
-        assert_eq!(useful_room(2_499, 100, 100), 0);
-        assert_eq!(useful_room(1 << 30, 1 << 20, usize::MAX), 0);
     }
 }

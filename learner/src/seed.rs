@@ -15,6 +15,14 @@ pub(crate) fn dropout(run_seed: u64, step: u64, iteration: u32) -> u64 {
     )
 }
 
+/// The random number by which `algorithm.kl_subsample` ranks a step's group.
+pub(crate) fn kl_subsample(run_seed: u64, step: u64, group: usize) -> u64 {
+    derive(
+        b"tina learner: KL subsample",
+        &[run_seed, step, group as u64],
+    )
+}
+
 fn derive(purpose: &[u8], numbers: &[u64]) -> u64 {
     let numbers = numbers.iter().flat_map(|number| number.to_le_bytes());
     let name: Vec<u8> = purpose.iter().copied().chain(numbers).collect();

@@ -23,6 +23,7 @@ use crate::{
     error::LearnerError,
     grammars::without_forced_tokens,
     host,
+    kl_subsample::KlSubsample,
     objective::{
         Rewards, count_weighted, logprob_mismatches, mean_given_advantages, sft_sequences,
         untrained_sequences, weighted_sequences,
@@ -78,10 +79,9 @@ impl LearnerRun {
             self.grpo_step(batch, before)?
         };
 
+        let probe_logprobs = self.probe_while_hashing()?;
         let bytes = self.trainer.adapter_file()?;
         let version = PolicyVersion::new(self.version.step + 1, self.trainer.adapter_digest()?);
-        self.share_adapter(&version);
-        self.probe_logprobs = self.probe()?;
 
         let metrics = StepMetrics {
             held_out_loss: self.held_out_loss(batch)?,
@@ -96,12 +96,14 @@ impl LearnerRun {
             version: Some(version.clone()),
             adapter_bytes: bytes.len() as u64,
             metrics: Some(metrics),
-            probe_logprobs: self.probe_logprobs.clone(),
+            probe_logprobs: probe_logprobs.clone(),
             apart: outcome.logprob_mismatch,
             advantages: outcome.advantages,
         };
 
         self.version = version;
+        self.probe_logprobs = probe_logprobs;
+        self.share_adapter();
         self.is_unconfirmed = false;
         // A replayed batch has the recorded version, which is the one that later batches refer to.
         self.history.push(batch.version.clone());
@@ -115,9 +117,15 @@ impl LearnerRun {
     /// Runs a supervised fine-tuning (SFT) step, which minimises the cross-entropy of the examples.
     /// Their grammars are ignored, so tokens that a grammar would force are trained on too.
     fn sft_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
-        let sequences = sft_sequences(batch);
+        let mut sequences = sft_sequences(batch);
         let mut metrics = StepMetrics::default();
-        self.optimize(sequences, &[], &Loss::CROSS_ENTROPY, before, &mut metrics)?;
+        self.optimize(
+            &mut sequences,
+            &[],
+            &Loss::CROSS_ENTROPY,
+            before,
+            &mut metrics,
+        )?;
         Ok(StepOutcome {
             metrics,
             logprob_mismatch: Vec::new(),
@@ -178,6 +186,10 @@ impl LearnerRun {
             add_cost(&mut metrics, &cost);
         }
 
+        let share = train.algorithm.kl_subsample;
+        let subsample =
+            share.map(|share| KlSubsample::apply(&trained, &mut sequences, share, train.seed));
+
         // Without a reference adapter, the trainer runs the base model itself.
         if let Some(reference) = &reference
             && loss.kl.in_loss()
@@ -191,13 +203,15 @@ impl LearnerRun {
         metrics.entropy_coef = batch.entropy_coef_mean();
 
         let untrained = self.forward_untrained(&trained, &sequences)?;
-        let start_logprobs = self.optimize(sequences, &imitated, &loss, before, &mut metrics)?;
+        let start_logprobs =
+            self.optimize(&mut sequences, &imitated, &loss, before, &mut metrics)?;
+        if let Some(subsample) = subsample
+            && !metrics.skipped
+        {
+            metrics.kl = subsample.mean_kl(&sequences, loss.kl.estimator);
+        }
         if let Some(untrained) = untrained {
-            add_cost(&mut metrics, &untrained);
-            let iterations = self.model.settings.train.algorithm.iterations;
-            let trained_tokens = metrics.tokens_trained as f64 / f64::from(iterations);
-            let sum = metrics.entropy * trained_tokens + untrained.entropy;
-            metrics.entropy = sum / (trained_tokens + untrained.stats.tokens as f64).max(1.0);
+            self.add_untrained(&mut metrics, &untrained);
         }
         metrics.lr *= self.limit_policy_change(before)?;
         let logprob_mismatch = logprob_mismatches(&trained, &start_logprobs);
@@ -230,13 +244,22 @@ impl LearnerRun {
         ))
     }
 
+    /// Adds the result of [`Self::forward_untrained`] to the step's cost and mean entropy.
+    fn add_untrained(&self, metrics: &mut StepMetrics, untrained: &ForwardOutput) {
+        add_cost(metrics, untrained);
+        let iterations = self.model.settings.train.algorithm.iterations;
+        let trained_tokens = metrics.tokens_trained as f64 / f64::from(iterations);
+        let sum = metrics.entropy * trained_tokens + untrained.entropy;
+        metrics.entropy = sum / (trained_tokens + untrained.stats.tokens as f64).max(1.0);
+    }
+
     /// Runs `algorithm.iterations` optimizer updates on `sequences` and `imitated`, and records them.
     /// If a gradient isn't finite, the step is skipped and the trainer is restored to `before`.
     ///
     /// Returns the log-probs of each sequence under the policy at the start of the step.
     fn optimize(
         &mut self,
-        mut sequences: Vec<TrainingSequence>,
+        sequences: &mut [TrainingSequence],
         imitated: &[TrainingSequence],
         loss: &Loss,
         before: &Snapshot,
@@ -247,7 +270,7 @@ impl LearnerRun {
         let optimizer = train.optimizer(self.version.step);
         metrics.lr = optimizer.lr();
         self.trainer.options.gradient_filter = train.gradient_filter(self.version.step);
-        let completions = count_weighted(&sequences);
+        let completions = count_weighted(sequences);
         let progress = &self.trainer.options.progress;
         progress.begin((completions + imitated.len()) * iterations as usize);
 
@@ -255,10 +278,10 @@ impl LearnerRun {
         let mut updates = Vec::new();
         for iteration in 0..iterations {
             self.trainer.options.dropout = self.dropout(iteration);
-            let update = self.update(&sequences, imitated, loss, optimizer, metrics)?;
+            let update = self.update(sequences, imitated, loss, optimizer, metrics)?;
             if iteration == 0 {
                 start_logprobs = update.output.logprobs.clone();
-                remember_log_probs(&mut sequences, &update.output);
+                remember_log_probs(sequences, &update.output);
             }
             if !update.grad_norm.is_finite() {
                 self.skip(update.grad_norm, before)?;

@@ -91,6 +91,14 @@ enum Backend {
 }
 
 impl Teacher {
+    /// Returns the teacher's model, if it has loaded one besides the policy's.
+    pub(crate) fn own_model(&self) -> Option<&Decoder> {
+        match &self.backend {
+            Backend::OtherModel { decoder, .. } => Some(decoder),
+            Backend::BaseModel { .. } | Backend::Server(_) => None,
+        }
+    }
+
     /// Prepares the teacher. Unless it runs on a server, it is loaded on the policy's device.
     /// Without `teacher.source` it shares the weights of the base model.
     pub(crate) fn load(

@@ -4,9 +4,9 @@
 //!
 //! The engine keeps sampling meanwhile, and switches to the new adapter between two decoding steps.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use tina_model::{Adapter, Decoder, Distribution, ModelError};
+use tina_model::{Adapter, Decoder, Distribution, ModelError, SharedAdapter};
 use tina_net::adapters::TransportError;
 use tina_proto::{
     v1::{AdapterLoaded, PolicyVersion},
@@ -23,6 +23,8 @@ use crate::check::RunPlan;
 pub(crate) struct AdapterLoader {
     pub(crate) decoder: Arc<Decoder>,
     pub(crate) plan: RunPlan,
+    /// How long this worker's first probe took. The scheduler estimates a worker's speed from that.
+    probe_seconds: Arc<OnceLock<f64>>,
 }
 
 /// An adapter that is packed and ready for sampling.
@@ -72,6 +74,14 @@ impl AdapterError {
 }
 
 impl AdapterLoader {
+    pub(crate) fn new(decoder: Arc<Decoder>, plan: RunPlan) -> Self {
+        Self {
+            decoder,
+            plan,
+            probe_seconds: Arc::default(),
+        }
+    }
+
     /// Prepares an adapter from its safetensors file, whose SHA-256 was [verified during a
     /// transfer](tina_net::adapters::GrpcTransport::fetch). It fails if the bytes aren't a valid
     /// adapter for this run, or if [`AdapterLoader::prepare`] fails.
@@ -86,6 +96,21 @@ impl AdapterLoader {
         self.prepare(version, adapter)
     }
 
+    /// Takes over the adapter of a learner in this process, with its log-probs for the probe. The
+    /// first probe is computed anyway, in order to time it.
+    pub(crate) fn adopt(
+        &self,
+        version: PolicyVersion,
+        shared: SharedAdapter,
+    ) -> Result<ReadyAdapter, AdapterError> {
+        match self.probe_seconds.get() {
+            Some(&seconds) if shared.probe[..] == self.plan.probe[..] => {
+                ReadyAdapter::new(version, shared.adapter, shared.probe_logprobs, seconds)
+            }
+            _ => self.prepare(version, shared.adapter),
+        }
+    }
+
     /// Computes the adapter's log-probs for the probe, a short fixed sequence that verifies weight
     /// sync. Fails if they are not finite.
     pub(crate) fn prepare(
@@ -98,6 +123,19 @@ impl AdapterLoader {
         let probe_logprobs = decoder
             .sequence_log_probs(&self.plan.probe, Some(&adapter), &Distribution::FULL)
             .map_err(|error| AdapterError::model(&version, error))?;
+        let seconds = start.elapsed().as_secs_f64();
+        self.probe_seconds.get_or_init(|| seconds);
+        ReadyAdapter::new(version, adapter, probe_logprobs, seconds)
+    }
+}
+
+impl ReadyAdapter {
+    fn new(
+        version: PolicyVersion,
+        adapter: Adapter,
+        probe_logprobs: Vec<f32>,
+        seconds: f64,
+    ) -> Result<Self, AdapterError> {
         if let Some(&logprob) = probe_logprobs.iter().find(|logprob| !logprob.is_finite()) {
             return Err(AdapterError::Probe { version, logprob });
         }
@@ -105,11 +143,11 @@ impl AdapterLoader {
         let acknowledgement = AdapterLoaded {
             version: Some(version.clone()),
             probe_logprobs,
-            seconds: start.elapsed().as_secs_f64(),
+            seconds,
             ..AdapterLoaded::default()
         };
         let adapter = PolicyAdapter::new(version, adapter)?;
-        Ok(ReadyAdapter {
+        Ok(Self {
             adapter,
             acknowledgement,
         })
@@ -122,9 +160,42 @@ mod tests {
     use crate::testing::{adapter, decoder, plan};
 
     #[test]
+    fn a_learners_probe_is_taken_over_once_the_worker_has_timed_its_own() {
+        let (decoder, plan) = (decoder(), plan());
+        let (version, bytes) = adapter(0.1);
+        let mut shared = SharedAdapter {
+            digest: version.digest.clone(),
+            adapter: Adapter::from_safetensors(
+                &bytes,
+                &plan.lora,
+                decoder.config(),
+                decoder.device(),
+            )
+            .unwrap(),
+            probe: plan.probe.to_vec(),
+            probe_logprobs: vec![-1.0; 3],
+        };
+        let loader = AdapterLoader::new(decoder, plan);
+        let adopt = |shared: &SharedAdapter| {
+            loader
+                .adopt(version.clone(), shared.clone())
+                .unwrap()
+                .acknowledgement
+        };
+
+        let (first, second) = (adopt(&shared), adopt(&shared));
+        assert_ne!(first.probe_logprobs, shared.probe_logprobs);
+        assert_eq!(second.probe_logprobs, shared.probe_logprobs);
+        assert_eq!(second.seconds, first.seconds);
+
+        shared.probe.pop();
+        assert_eq!(adopt(&shared).probe_logprobs, first.probe_logprobs);
+    }
+
+    #[test]
     fn bytes_that_are_no_adapter_are_refused_and_each_adapter_has_its_own_probe() {
         let (decoder, plan) = (decoder(), plan());
-        let loader = AdapterLoader { decoder, plan };
+        let loader = AdapterLoader::new(decoder, plan);
         let named = PolicyVersion::from_bytes(1, b"nonsense");
         let error = loader
             .load(named.clone(), b"nonsense")

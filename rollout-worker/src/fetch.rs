@@ -50,11 +50,10 @@ impl AdapterFetch {
         // A colocated learner already has the adapter in memory. That shortcut can't be used with an
         // NCCL link, because the sender would block without a receiver.
         if self.gpu_link.is_none()
-            && let Some(adapter) = self.loader.decoder.shared_adapter(&self.version.digest)
+            && let Some(shared) = self.loader.decoder.shared_adapter(&self.version.digest)
         {
             return prepare_in_background(self.version, move |version| {
-                self.operations
-                    .count(|| self.loader.prepare(version, adapter))
+                self.operations.count(|| self.loader.adopt(version, shared))
             })
             .await;
         }

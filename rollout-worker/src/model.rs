@@ -148,10 +148,7 @@ fn load(
     let updates = options.colocated.clone().unwrap_or_default();
     let thread =
         EngineThread::start_with_pauses(engine, updates.running()).map_err(EngineError::Spawn)?;
-    let loader = AdapterLoader {
-        decoder,
-        plan: plan.clone(),
-    };
+    let loader = AdapterLoader::new(decoder, plan.clone());
     Ok((
         LoadedModel { run, ready, plan },
         RunningEngine { thread, loader },

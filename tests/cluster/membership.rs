@@ -66,9 +66,16 @@ fn a_launched_worker_is_restarted_after_a_crash_but_not_after_it_has_left() {
     arguments.extend(["--set", "rollout.share_model=false"]);
     arguments.extend(["--set", "rollout.workers=[{device='cpu'},{device='cpu'}]"]);
     let mut up = bench.up("scaled", &arguments);
-    up.wait_for("two workers", |status| {
+    let status = up.wait_for("two workers", |status| {
         status.workers.len() == 2 && status.step > 0
     });
+    assert!(
+        status
+            .workers
+            .iter()
+            .all(|worker| worker.probe_diff_max == 0.0),
+        "on a CPU the probe of another process agrees to the bit"
+    );
     let [stopped, crashed] = up.pids("rollout-worker")[..] else {
         panic!("the run has two workers");
     };

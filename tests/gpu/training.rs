@@ -61,7 +61,8 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
     let _joined = bench.join_by(tina(), &address, "rollout-worker", "cuda:1");
     up.wait_for("three workers", |status| status.workers.len() == 3);
     for (step, role) in stops.zip(["rollout-worker", "learner", "coordinator"].iter().cycle()) {
-        up.wait_for_step(step);
+        let workers = up.wait_for_step(step).workers;
+        assert!(workers.iter().all(|worker| worker.probe_diff_max == 0.0));
         if *role == "coordinator" {
             up.kill_coordinator();
             up = bench.up_on_gpu("two", &[&two[..], &["--resume"]].concat());

@@ -55,6 +55,7 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
                        of a small update; remove it, or use another dtype";
         reader.error_at("learner.max_policy_change", message);
     }
+    check_kl_subsample(config, reader);
     check_advantage_function(config, reader);
     check_sft(config, reader);
     check_teacher(config, reader);
@@ -72,6 +73,17 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
     if config.cluster.worker_timeout_s < 2.0 * beat {
         let message = "must be at least two heartbeats (cluster.heartbeat_ms)";
         reader.error_at("cluster.worker_timeout_s", message);
+    }
+}
+
+fn check_kl_subsample(config: &RunConfig, reader: &mut ConfigReader) {
+    let algorithm = &config.algorithm;
+    if algorithm.kl_subsample.is_some()
+        && (algorithm.kl_beta == 0.0 || algorithm.kl_in != crate::KlIn::Loss)
+    {
+        let message = "needs a KL term in the loss; remove it, or set algorithm.kl_beta above 0 \
+                       with algorithm.kl_in = \"loss\"";
+        reader.error_at("algorithm.kl_subsample", message);
     }
 }
 

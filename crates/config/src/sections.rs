@@ -628,6 +628,11 @@ section! {
         /// Where the KL penalty is applied. `loss`: as a term of the loss; `reward`: summed over a
         /// completion and subtracted from its reward.
         kl_in: KlIn = KlIn::Loss;
+        /// Groups whose advantages are all zero are trained on only for their KL term. Compute it on
+        /// this share of them, rounded up, with weights that keep the gradient unbiased. 0.25 saves
+        /// most of their cost. Unset: all of them.
+        #[range = positive_to(1.0)]
+        kl_subsample: Option<f64> = None;
         /// Importance sampling correction for off-policy tokens (see max_staleness). The clipped
         /// ratio is then relative to the learner's policy at the start of the step, and the weight
         /// is the ratio of that policy to the behaviour policy, per token (`token`) or per
@@ -858,7 +863,7 @@ section! {
         /// checkpointing (gradient checkpointing): as many layers as fit keep their activations,
         /// and the others recompute them in the backward pass, which is slower but gives the same
         /// gradient. 0: all layers recompute. Unset: at most half of the available memory, or on a
-        /// GPU the memory that the workers don't use. On a CPU, half of the remaining memory caches
+        /// GPU the memory that the workers don't use. On a CPU, the remaining memory caches
         /// the activations of a colocated rollout worker, so that the learner can reuse them.
         #[change = Operational]
         #[unit = "MB"]

@@ -53,6 +53,18 @@ fn a_limit_on_the_policy_change_is_refused_with_quantized_activations() {
 }
 
 #[test]
+fn subsampling_needs_a_kl_term_in_the_loss() {
+    let (share, beta) = ("algorithm.kl_subsample=0.25", "algorithm.kl_beta=0.04");
+    let warning = |overrides: &[&str]| parse(SMALL, overrides).unwrap().kl_penalty_warning();
+    assert_eq!(warning(&[share, beta]), None);
+    assert!(warning(&[share, beta, "algorithm.entropy_bonus=1"]).is_some());
+    for overrides in [&[share][..], &[share, beta, "algorithm.kl_in=reward"]] {
+        let problems = parse(SMALL, overrides).unwrap_err();
+        assert!(problems[0].contains("needs a KL term"), "{problems:?}");
+    }
+}
+
+#[test]
 fn defaults_and_what_follows_from_them() {
     let config = parse(SMALL, &[]).expect("valid");
     assert_eq!(config.run.steps, 30);

@@ -3,12 +3,21 @@
 use crate::{KlEstimator, KlIn, RunConfig};
 
 impl RunConfig {
-    /// Returns a warning if the KL penalty can't keep the policy near the reference model.
+    /// Returns a warning if the KL penalty can't keep the policy near the reference model, or if
+    /// subsampling it saves nothing.
     ///
     /// The gradient of `k1` is that of the sampled token's log-prob, whose expectation under the
     /// policy is zero. The combination is still accepted, because earlier releases accepted it.
     pub fn kl_penalty_warning(&self) -> Option<&'static str> {
         let algorithm = &self.algorithm;
+        let has_token_advantages = algorithm.entropy_bonus > 0.0 || self.has_teacher();
+        if algorithm.kl_subsample.is_some() && has_token_advantages {
+            return Some(
+                "algorithm.kl_subsample saves little with a teacher or algorithm.entropy_bonus, \
+                 because they give nearly every group a learning signal",
+            );
+        }
+
         let is_k1_in_loss =
             algorithm.kl_estimator == KlEstimator::K1 && algorithm.kl_in == KlIn::Loss;
         if algorithm.kl_beta == 0.0 || !is_k1_in_loss {

@@ -327,10 +327,21 @@ impl Adapter {
     /// # Errors
     /// Fails if the weights can't be copied from their device.
     pub fn to_safetensors(&self) -> Result<Vec<u8>> {
-        let tensors = self.parameter_names().into_iter().zip(self.parameters());
+        let matrices: Vec<&Tensor> = self.matrices.iter().collect();
         let metadata = HashMap::from([("format".to_owned(), "pt".to_owned())]);
-        safetensors::serialize(tensors, Some(metadata))
-            .map_err(|error| ModelError::Adapter(format!("cannot be written: {error}")))
+        // The views borrow the weights, whereas serializing a tensor would copy it first.
+        let written = with_slices(&matrices, |values| {
+            let mut views = Vec::with_capacity(values.len());
+            for (matrix, values) in matrices.iter().zip(values) {
+                let bytes = bytemuck::cast_slice(values);
+                views.push(TensorView::new(Dtype::F32, matrix.dims().to_vec(), bytes)?);
+            }
+            safetensors::serialize(
+                self.parameter_names().into_iter().zip(views),
+                Some(metadata),
+            )
+        })?;
+        written.map_err(|error| ModelError::Adapter(format!("cannot be written: {error}")))
     }
 }
 

@@ -101,8 +101,8 @@ pub(crate) trait Backend: Any + Debug + Send + Sync {
     fn gradient_count(&self, adapter: &Adapter) -> usize;
     /// See [`Decoder::gradients_from_values`].
     fn gradients_from_values(&self, adapter: &Adapter, values: &[f32]) -> Result<Gradients>;
-    /// Lets sampling save the activations of up to `rows` tokens for training with this adapter.
-    fn reuse_activations(&self, adapter: &Adapter, rows: usize);
+    /// Lets sampling save up to `bytes` of activations for training with this adapter.
+    fn reuse_activations(&self, adapter: &Adapter, bytes: usize);
 
     /// See [`Decoder::pass_memory`].
     fn pass_memory(

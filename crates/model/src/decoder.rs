@@ -15,6 +15,7 @@ use crate::{
     kernels::distribution::{NextToken, SampleSpec, Sampled},
     kv::{KvCache, PendingPrefill, PromptKv, SlotPlan},
     load::LoadOptions,
+    shared::SharedAdapter,
 };
 use tina_model_files::{ModelError, Result, config::ModelConfig, weights::Weights};
 
@@ -27,8 +28,8 @@ pub struct Decoder {
     config: ModelConfig,
     device: Device,
     pub(crate) backend: Box<dyn Backend>,
-    /// The digest and weights of the adapter that was last passed to [`Decoder::share_adapter`].
-    pub(crate) newest_adapter: Mutex<Option<(Vec<u8>, Adapter)>>,
+    /// The adapter that was last passed to [`Decoder::share_adapter`].
+    pub(crate) newest_adapter: Mutex<Option<SharedAdapter>>,
 }
 
 /// The batch of one sampling pass: prefill chunks of prompts, followed by the new tokens of

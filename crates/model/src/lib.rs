@@ -62,6 +62,7 @@ pub use memory::{PassMemory, PassShape, cpu_available};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::PositionLogProbs;
 pub use retention::Retention;
+pub use shared::SharedAdapter;
 pub use step_memory::{StepMemory, gpu_gradient_bytes, gpu_micro_batch_tokens, reduction_depth};
 pub use tina_base::device::DeviceName;
 pub use tina_kernels as kernels;

@@ -6,10 +6,22 @@ use std::sync::{Arc, Mutex, Weak};
 use tina_base::device::DeviceName;
 use tina_model_files::{Dtype, OpenedModel, Result};
 
-use crate::{Adapter, Decoder, Device, LoadOptions, PassShape, lock};
+use crate::{Adapter, Decoder, Device, LoadOptions, lock};
 
 /// The models that this process has loaded, keyed by digest, device and dtype.
 static LOADED: Mutex<Vec<(String, Weak<Decoder>)>> = Mutex::new(Vec::new());
+
+/// A policy version that a learner has prepared on this model.
+#[derive(Clone, Debug)]
+pub struct SharedAdapter {
+    /// The hash of the adapter's file.
+    pub digest: Vec<u8>,
+    pub adapter: Adapter,
+    /// The tokens that verify weight sync, and their log-probs. A worker needn't compute those
+    /// again, because it would use the same memory.
+    pub probe: Vec<u32>,
+    pub probe_logprobs: Vec<f32>,
+}
 
 impl Decoder {
     /// Loads a model for sampling and training on `device`. If another
@@ -36,26 +48,24 @@ impl Decoder {
         Ok(decoder)
     }
 
-    /// Makes `adapter` available to the other components of this process, such as a rollout worker,
-    /// and replaces the previously shared adapter. `digest` is the hash of the adapter's file.
+    /// Makes an adapter available to the other components of this process, such as a rollout worker,
+    /// and replaces the previously shared adapter.
     ///
     /// On a CPU, sampling then saves up to `bytes` of activations, which training passes with this
     /// adapter reuse. Only prompts marked [`for_training`](crate::PendingPrefill::for_training) and
     /// their completions are saved.
-    pub fn share_adapter(&self, digest: &[u8], adapter: &Adapter, bytes: usize) {
-        *lock(&self.newest_adapter) = Some((digest.to_vec(), adapter.clone()));
-        let row = self.pass_memory(&PassShape::at_most(1, 1), Some(adapter.config()));
-        let rows = bytes / row.activations(row.layers).max(1);
-        // Recurrent layers would also need their states, so their activations aren't reused.
-        let rows = if self.supports_branches() { rows } else { 0 };
-        self.backend.reuse_activations(adapter, rows);
+    pub fn share_adapter(&self, shared: SharedAdapter, bytes: usize) {
+        // Recurrent layers would also need their states, and gated attention its gates.
+        let is_supported = self.supports_branches() && !self.config().attention_gate;
+        let bytes = if is_supported { bytes } else { 0 };
+        self.backend.reuse_activations(&shared.adapter, bytes);
+        *lock(&self.newest_adapter) = Some(shared);
     }
 
     /// Returns the adapter whose file hash is `digest`, if another component of this process has
     /// shared it with [`Decoder::share_adapter`].
-    pub fn shared_adapter(&self, digest: &[u8]) -> Option<Adapter> {
-        let newest = lock(&self.newest_adapter);
-        let found = newest.as_ref().filter(|(known, _)| known == digest);
-        found.map(|(_, adapter)| adapter.clone())
+    pub fn shared_adapter(&self, digest: &[u8]) -> Option<SharedAdapter> {
+        let newest = lock(&self.newest_adapter).clone();
+        newest.filter(|shared| shared.digest == digest)
     }
 }

@@ -136,8 +136,17 @@ fn update_matrix(
     Ok([parameter?, first?, second?])
 }
 
+/// Returns zeros of the same shapes. Tensors are immutable, so those of one shape share their memory.
 pub(crate) fn zeros_like(tensors: &[Tensor]) -> Result<Vec<Tensor>> {
-    tensors.iter().map(Tensor::zeros_like).collect()
+    let mut zeros: Vec<Tensor> = Vec::with_capacity(tensors.len());
+    for tensor in tensors {
+        let zero = match zeros.iter().find(|zero| zero.dims() == tensor.dims()) {
+            Some(zero) => zero.clone(),
+            None => tensor.zeros_like()?,
+        };
+        zeros.push(zero);
+    }
+    Ok(zeros)
 }
 
 /// Returns the L2 norm over all `gradients`. The reduction order is fixed, so the result is

@@ -278,12 +278,11 @@ impl Trainer {
 
         let adapter = &self.weights.adapter;
         let parameters = adapter.parameters();
-        let gradients = match accumulated.into_tensors(adapter)? {
-            Some(gradients) => gradients,
+        let (norm, gradients) = match accumulated.into_tensors(adapter)? {
+            Some(gradients) => (global_norm(&gradients)?, gradients),
             // All sequences had weight 0, so the gradient is zero.
-            None => zeros_like(&parameters)?,
+            None => (0.0, zeros_like(&parameters)?),
         };
-        let norm = global_norm(&gradients)?;
         if !norm.is_finite() {
             return Err(TrainError::InfiniteGradient { norm });
         }

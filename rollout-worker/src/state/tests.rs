@@ -111,7 +111,7 @@ fn loaded(step: u64, content: &str) -> Event {
 fn fetched(version: PolicyVersion) -> ReadyAdapter {
     let bytes = testing::adapter(0.0).1;
     let (decoder, plan) = (testing::decoder(), testing::plan());
-    let loader = AdapterLoader { decoder, plan };
+    let loader = AdapterLoader::new(decoder, plan);
     loader.load(version, &bytes).unwrap()
 }
 

@@ -19,7 +19,6 @@ use crate::{
     },
     kv::PassStates,
     load::Loader,
-    lock,
     memory::cpu_available,
     training::{LayersToSave, PredictGrads},
 };
@@ -197,8 +196,8 @@ impl Backend for CpuModel {
         )?))
     }
 
-    fn reuse_activations(&self, adapter: &Adapter, rows: usize) {
-        lock(&self.sampled).restart(adapter, rows);
+    fn reuse_activations(&self, adapter: &Adapter, bytes: usize) {
+        self.restart_sampled_rows(adapter, bytes);
     }
 
     fn pass_memory(

@@ -4,10 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use half::bf16;
 
-use super::{
-    OperandBuffer, linear_backward::SelectedRows, mlp_backward::SelectedMlpRows,
-    sampled_rows::ReusedRows,
-};
+use super::{OperandBuffer, linear_backward::SelectedRows, mlp_backward::SelectedMlpRows};
 use crate::kernels::matmul::FrozenMatrix;
 use crate::lock;
 
@@ -52,31 +49,35 @@ pub(crate) struct Activations {
     pub(crate) lora_hidden: [Vec<f32>; 7],
 }
 
-/// Lists all buffers of `&Activations` or `&mut Activations`, in the same order.
-macro_rules! buffers {
-    ($activations:expr) => {
-        buffers!(
-            $activations,
-            input raw_q raw_k raw_v q k v attn_output ungated output_gate gate_inputs gates stats post_attn_residual gate up
-        )
-    };
-    ($activations:expr, $($buffer:ident)+) => {{
-        let Activations { $($buffer,)+ results, lora_hidden } = $activations;
-        [$($buffer),+].into_iter().chain(results).chain(lora_hidden).collect()
-    }};
-}
-
 impl Activations {
-    pub(crate) fn buffers(&self) -> Vec<&Vec<f32>> {
-        buffers!(self)
-    }
-
-    pub(crate) fn buffers_mut(&mut self) -> Vec<&mut Vec<f32>> {
-        buffers!(self)
-    }
-
     pub(crate) fn bytes(&self) -> usize {
-        let floats: usize = self.buffers().into_iter().map(Vec::capacity).sum();
+        let Self {
+            input,
+            raw_q,
+            raw_k,
+            raw_v,
+            q,
+            k,
+            v,
+            attn_output,
+            ungated,
+            output_gate,
+            gate_inputs,
+            gates,
+            stats,
+            results,
+            post_attn_residual,
+            gate,
+            up,
+            lora_hidden,
+        } = self;
+        let buffers = [input, raw_q, raw_k, raw_v, q, k, v, attn_output]
+            .into_iter()
+            .chain([ungated, output_gate, gate_inputs, gates, stats])
+            .chain([post_attn_residual, gate, up])
+            .chain(results)
+            .chain(lora_hidden);
+        let floats: usize = buffers.map(Vec::capacity).sum();
         floats * size_of::<f32>()
     }
 }
@@ -138,9 +139,6 @@ pub(crate) enum SavedLayer {
     /// Activation checkpointing: only the input `[rows, hidden]` is saved, and the rest is
     /// recomputed.
     Checkpoint(Vec<f32>),
-    /// Activations that are reused from sampling. The first field locates the reused rows, and the
-    /// second holds the activations of the rows that sampling didn't compute.
-    Sampled(Arc<ReusedRows>, Box<Activations>),
 }
 
 /// Activation buffers that are currently unused, and that later passes reuse instead of allocating.
@@ -226,7 +224,7 @@ impl SavedLayers {
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
         let bytes = |saved_layer: &SavedLayer| match saved_layer {
-            SavedLayer::Full(a) | SavedLayer::Sampled(_, a) => a.bytes(),
+            SavedLayer::Full(a) => a.bytes(),
             SavedLayer::Checkpoint(input) => size_of::<f32>() * input.capacity(),
         };
         self.layers.iter().map(bytes).sum()
@@ -237,7 +235,7 @@ impl Drop for SavedLayers {
     fn drop(&mut self) {
         let full = |saved_layer| match saved_layer {
             SavedLayer::Full(activations) => Some(*activations),
-            SavedLayer::Checkpoint(_) | SavedLayer::Sampled(..) => None,
+            SavedLayer::Checkpoint(_) => None,
         };
         self.pool.give_back(self.layers.drain(..).filter_map(full));
     }

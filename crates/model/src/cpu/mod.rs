@@ -5,7 +5,8 @@
 //! - `backward`: the backward pass of one layer, from its saved activations; `mlp_backward` and
 //!   `linear_backward`: its parts that gradient filtering shortens
 //! - `sampling`: prefill and decode passes
-//! - `sampled_rows`: reuse of sampling's activations in training
+//! - `sampled_rows`: sampling's stored activations; `slabs`: their memory; `reuse`: the training
+//!   pass that reads them
 //! - `training`: training passes with activation checkpointing; `vocabulary`: log-probs and their
 //!   gradient
 //! - `buffers`: activation and scratch buffers, which are allocated once
@@ -27,8 +28,10 @@ mod memory;
 mod mixers;
 mod mlp_backward;
 mod operand;
+mod reuse;
 mod sampled_rows;
 mod sampling;
+mod slabs;
 mod training;
 mod vocabulary;
 
@@ -73,7 +76,7 @@ pub(crate) struct CpuModel {
     pub(crate) embedding_scale: f32,
     pub(crate) activation: Activation,
     pub(crate) pool: Arc<ActivationPool>,
-    pub(crate) sampled: Mutex<SampledRows>,
+    pub(crate) sampled: Mutex<Option<Arc<SampledRows>>>,
     pub(crate) work: Mutex<Vec<Workspace>>,
 }
 

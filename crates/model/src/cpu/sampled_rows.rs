@@ -1,234 +1,316 @@
-//! Lets training reuse the activations that sampling has computed, if both run in one process with
-//! the same adapter.
+//! Stores the activations and logits that sampling computes, for a learner in the same process.
 //!
-//! The gradient is bit-identical with and without this reuse, because the kernels are
-//! batch-invariant.
+//! Each distinct token prefix has one record: the activations of every layer, the last layer's
+//! output, and the logits if a token was sampled there. Norms, the MLP's product and attention are
+//! left out, because they are cheap to recompute.
 
-use std::{collections::HashMap, mem, ops::Range, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
 use super::{
-    Activations, Attend, Attention, CpuActivations, CpuConvolution, CpuMixer, CpuModel,
-    buffers::{SavedLayer, Workspace},
-    lock, resize_buffer,
-    training::OwnRows,
+    Activations, CpuLayer, CpuModel, lock, resize_buffer,
+    slabs::{Allocation, Slabs},
 };
 use crate::{
-    adapter::Adapter,
-    kernels::{delta_net::DeltaRows, thread_pool},
+    adapter::{Adapter, LayerPairs, LoraPair},
+    decoder::SamplingPass,
+    kernels::thread_pool,
     packed_rows::PackedRows,
 };
-use tina_model_files::Result;
+use tina_model_files::lora::LoraModule;
 
-/// Activations that were saved during sampling, so that training can reuse them.
-#[derive(Debug, Default)]
-pub(crate) struct SampledRows {
-    /// The adapter with which the stored activations were computed, or `None` if nothing is stored.
-    adapter: Option<Adapter>,
-    /// The number of rows that can still be stored.
-    room: usize,
-    passes: Vec<Arc<SampledPass>>,
-    /// Maps the hash of a token prefix to the pass that computed its last token, and the row in
-    /// that pass.
-    places: HashMap<u64, (usize, usize)>,
+const RECORDS_PER_SLAB: usize = 64;
+/// Each task of the thread pool reads this many records.
+const ROWS_PER_TASK: usize = 16;
+
+/// Lists the buffers of a layer that a record has, in the order of [`stored_widths`].
+pub(super) fn stored_buffers(a: &mut Activations) -> Vec<&mut Vec<f32>> {
+    let mut buffers = vec![&mut a.input, &mut a.post_attn_residual];
+    buffers.extend([&mut a.q, &mut a.k, &mut a.v, &mut a.gate, &mut a.up]);
+    buffers.extend([&mut a.raw_q, &mut a.raw_k]);
+    buffers.extend(&mut a.results);
+    buffers.extend(&mut a.lora_hidden);
+    buffers
 }
 
+/// Returns the floats per token of each stored buffer, which is 0 if the layer doesn't use it.
+fn stored_widths(layer: &CpuLayer, pairs: &LayerPairs) -> Vec<usize> {
+    use LoraModule::{Down, Gate, K, O, Q, Up, V};
+    let outputs = |module: LoraModule| layer.linears[module as usize].forward.columns();
+    let norms = &layer.norms;
+
+    let mut widths = Vec::from([Down, O, Q, K, V, Gate, Up].map(outputs));
+    for (norm, module) in [
+        (&norms.q, Q),
+        (&norms.k, K),
+        (&norms.results[0], O),
+        (&norms.results[1], Down),
+    ] {
+        widths.push(if norm.is_some() { outputs(module) } else { 0 });
+    }
+    widths.extend(
+        pairs
+            .iter()
+            .map(|pair| pair.as_ref().map_or(0, LoraPair::rank)),
+    );
+    widths
+}
+
+/// The place of each buffer's values within a record.
 #[derive(Debug)]
-struct SampledPass {
-    rows: usize,
-    /// The activations of each layer, plus one entry whose `input` is the last layer's output.
-    layers: Vec<Activations>,
+struct RecordLayout {
+    layers: Vec<Vec<Range<usize>>>,
+    last: Range<usize>,
+    /// A record without logits ends where they would start.
+    logits: Range<usize>,
 }
 
-impl SampledRows {
-    /// Discards all stored activations. Later sampling passes that use `adapter` are stored, up to
-    /// a total of `room` rows (tokens).
-    pub(crate) fn restart(&mut self, adapter: &Adapter, room: usize) {
-        *self = Self {
-            adapter: (room > 0).then(|| adapter.clone()),
-            room,
-            ..Self::default()
+impl RecordLayout {
+    fn new(model: &CpuModel, adapter: &Adapter) -> Self {
+        let mut end = 0;
+        let mut append = |width: usize| {
+            end += width;
+            end - width..end
         };
-    }
+        let mut layers = Vec::new();
+        for (layer, pairs) in model.layers.iter().zip(adapter.layers.iter()) {
+            layers.push(
+                stored_widths(layer, pairs)
+                    .into_iter()
+                    .map(&mut append)
+                    .collect(),
+            );
+        }
 
-    /// Whether to store the activations of a sampling pass. For each row, `keys` has the hash of
-    /// its token prefix if training needs the row, and `None` otherwise.
-    pub(super) fn wants(&self, adapter: Option<&Adapter>, keys: &[Option<u64>]) -> bool {
-        self.is_of(adapter) && keys.len() <= self.room && keys.iter().any(Option::is_some)
-    }
-
-    pub(super) fn store(&mut self, keys: &[Option<u64>], layers: Vec<Activations>) {
-        let (pass, rows) = (self.passes.len(), keys.len());
-        let places = keys.iter().enumerate();
-        let places = places.filter_map(|(row, key)| Some(((*key)?, (pass, row))));
-        self.places.extend(places);
-        self.passes.push(Arc::new(SampledPass { rows, layers }));
-        self.room = self.room.saturating_sub(rows);
-    }
-
-    fn is_of(&self, adapter: Option<&Adapter>) -> bool {
-        let both = self.adapter.as_ref().zip(adapter);
-        both.is_some_and(|(own, other)| Arc::ptr_eq(&own.layers, &other.layers))
+        let lm_head = &model.output().forward;
+        Self {
+            layers,
+            last: append(lm_head.inner()),
+            logits: append(lm_head.columns()),
+        }
     }
 }
 
-/// Says where to find the activations of each row of a training pass that reuses sampling's.
+/// The records of one adapter.
 #[derive(Debug)]
-pub(crate) struct ReusedRows {
-    passes: Vec<Arc<SampledPass>>,
-    /// For each training row, the index of the sampling pass that computed it and its row index in
-    /// that pass. Rows that sampling didn't compute have the pass index `passes.len()`.
-    rows: Vec<(usize, usize)>,
-    /// The rows that sampling has not computed.
-    pub(crate) missing: Vec<usize>,
-}
-
-impl ReusedRows {
-    /// Gathers all rows of a layer into the buffers `to`. `missing` has the rows that sampling
-    /// didn't compute, and `buffers` selects the source buffers that correspond to `to`.
-    fn fill(
-        &self,
-        layer: usize,
-        missing: &Activations,
-        mut to: Vec<&mut Vec<f32>>,
-        buffers: fn(&Activations) -> Vec<&Vec<f32>>,
-    ) {
-        let passes = self.passes.iter().map(|p| (&p.layers[layer], p.rows));
-        let passes = passes.chain([(missing, self.missing.len())]);
-        let from: Vec<_> = passes.map(|(a, rows)| (buffers(a), rows)).collect();
-        thread_pool::for_each_chunk(&mut to, 1, |which, to| {
-            let width = self.rows.first().map_or(0, |(pass, _)| {
-                let (buffers, rows) = &from[*pass];
-                buffers[which].len() / rows
-            });
-            resize_buffer(to[0], width * self.rows.len());
-            for (to, (pass, row)) in to[0].chunks_exact_mut(width.max(1)).zip(&self.rows) {
-                to.copy_from_slice(&from[*pass].0[which][row * width..][..width]);
-            }
-        });
-    }
-}
-
-/// Computes attention for the rows that sampling didn't compute, over all rows of the training
-/// pass. Only attention is supported, because models with recurrent layers never reuse sampling's
-/// activations.
-struct AllRows<'a> {
-    found: &'a ReusedRows,
-    layer: usize,
-    /// The activations of all rows. Only Q, K, V and the attention output are used.
-    all: &'a mut Activations,
-    own: OwnRows<'a>,
-}
-
-impl Attend for AllRows<'_> {
-    fn attend(&mut self, layer: &Attention, a: &mut Activations) -> Result<()> {
-        let missing = &self.found.missing;
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let all = &mut *self.all;
-        let to = vec![&mut all.q, &mut all.k, &mut all.v];
-        self.found
-            .fill(self.layer, a, to, |a| vec![&a.q, &a.k, &a.v]);
-        resize_buffer(&mut all.attn_output, all.q.len());
-        self.own.attend(layer, all)?;
-        let width = a.attn_output.len() / missing.len();
-        for (to, row) in a.attn_output.chunks_exact_mut(width).zip(missing) {
-            to.copy_from_slice(&all.attn_output[row * width..][..width]);
-        }
-        Ok(())
-    }
-
-    fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>) {
-        self.own.convolve(convolution, x, out);
-    }
-
-    fn run_delta_net(&mut self, states: &Range<usize>, rows: DeltaRows<'_>, out: &mut [f32]) {
-        self.own.run_delta_net(states, rows, out);
-    }
+pub(crate) struct SampledRows {
+    adapter: Adapter,
+    layout: RecordLayout,
+    slabs: Mutex<Slabs>,
+    /// The complete records, by the hash of their token prefix.
+    records: Mutex<HashMap<u64, Allocation>>,
 }
 
 impl CpuModel {
-    /// Finds the stored sampling activations for each row of a training pass. Returns `None` if
-    /// sampling has computed none of the rows.
+    /// Discards all records. Later sampling passes with `adapter` store up to `bytes` of new ones.
+    pub(super) fn restart_sampled_rows(&self, adapter: &Adapter, bytes: usize) {
+        let mut current = lock(&self.sampled);
+        // A pass that is still running keeps the old memory, and frees it at its end.
+        let previous = current.take().and_then(Arc::into_inner);
+        if bytes == 0 {
+            return;
+        }
+
+        let layout = RecordLayout::new(self, adapter);
+        let slabs = previous.map(|previous| previous.slabs).unwrap_or_default();
+        lock(&slabs).reset(
+            RECORDS_PER_SLAB * layout.logits.end,
+            bytes / size_of::<f32>(),
+        );
+        *current = Some(Arc::new(SampledRows {
+            adapter: adapter.clone(),
+            layout,
+            slabs,
+            records: Mutex::default(),
+        }));
+    }
+
+    fn sampled_rows_of(&self, adapter: &Adapter) -> Option<Arc<SampledRows>> {
+        let current = lock(&self.sampled).clone();
+        current.filter(|store| Arc::ptr_eq(&store.adapter.layers, &adapter.layers))
+    }
+
+    /// Allocates records for the rows of a pass that training will need, as far as they fit.
+    pub(super) fn record_writer(&self, pass: &SamplingPass<'_>) -> Option<RecordWriter> {
+        let store = self.sampled_rows_of(pass.adapter?)?;
+        let mut rows = Vec::new();
+        let mut allocations = Vec::new();
+        {
+            let records = lock(&store.records);
+            let mut slabs = lock(&store.slabs);
+            let mut seen = HashSet::new();
+            for (row, key) in pass.keys.iter().enumerate() {
+                let Some(key) = key.filter(|key| !records.contains_key(key) && seen.insert(*key))
+                else {
+                    continue;
+                };
+                let logits_row = pass.ends.binary_search(&row).ok();
+                let logits = &store.layout.logits;
+                let len = if logits_row.is_some() {
+                    logits.end
+                } else {
+                    logits.start
+                };
+                let Some(allocation) = slabs.allocate(len) else {
+                    break;
+                };
+                rows.push(NewRow {
+                    key,
+                    row,
+                    logits_row,
+                });
+                allocations.push(allocation);
+            }
+        }
+        (!rows.is_empty()).then_some(RecordWriter {
+            store,
+            rows,
+            allocations,
+        })
+    }
+
+    /// Finds the record of each row of a training pass. Returns `None` if no row has one.
     pub(crate) fn find_rows(
         &self,
         rows: &PackedRows,
         adapter: Option<&Adapter>,
     ) -> Option<ReusedRows> {
-        let sampled = lock(&self.sampled);
-        if !sampled.is_of(adapter) {
-            return None;
-        }
-        let passes = sampled.passes.clone();
-        let mut missing = Vec::new();
-        let places = rows.keys.iter().enumerate().map(|(row, key)| {
-            sampled.places.get(key).copied().unwrap_or_else(|| {
-                missing.push(row);
-                (passes.len(), missing.len() - 1)
-            })
-        });
-        let found = ReusedRows {
-            rows: places.collect(),
-            missing,
-            passes,
+        let store = self.sampled_rows_of(adapter?)?;
+        let records: Vec<_> = {
+            let all = lock(&store.records);
+            rows.keys.iter().map(|key| all.get(key).cloned()).collect()
         };
-        (found.missing.len() < found.rows.len()).then_some(found)
+        let missing: Vec<usize> = (0..records.len())
+            .filter(|row| records[*row].is_none())
+            .collect();
+        (missing.len() < records.len()).then_some(ReusedRows {
+            store,
+            records,
+            missing,
+        })
+    }
+}
+
+/// A row of a sampling pass that gets a record.
+struct NewRow {
+    key: u64,
+    row: usize,
+    logits_row: Option<usize>,
+}
+
+/// Fills the records of one sampling pass. Training sees them only after [`Self::finish`].
+pub(super) struct RecordWriter {
+    store: Arc<SampledRows>,
+    rows: Vec<NewRow>,
+    allocations: Vec<Allocation>,
+}
+
+impl RecordWriter {
+    pub(super) fn write_layer(&self, layer: usize, activations: &mut Activations) {
+        let buffers = stored_buffers(activations);
+        self.for_each_record(|new, record| {
+            for (buffer, part) in buffers.iter().zip(&self.store.layout.layers[layer]) {
+                write_row(buffer, new.row, &mut record[part.clone()]);
+            }
+        });
     }
 
-    /// Runs the forward pass for the rows that sampling didn't compute, and saves their activations
-    /// and the last layer's output.
-    pub(super) fn forward_missing_rows(
-        &self,
-        saved: &mut CpuActivations,
-        found: &Arc<ReusedRows>,
-        rows: &PackedRows,
-        adapter: &Adapter,
-        w: &mut Workspace,
-    ) -> Result<()> {
-        let of_missing = |all: &[u32]| Vec::from_iter(found.missing.iter().map(|row| all[*row]));
-        let rope = &self.rotary.angles(&of_missing(&rows.positions));
-        let mut new = Activations::default();
-        self.embed(&of_missing(&rows.tokens), &mut new.input);
-        for layer in 0..self.layers.len() {
-            let (mut all, mut next) = (mem::take(&mut w.layer), Vec::new());
-            let forward = self.layer(layer, rope, Some(saved.lora(adapter, layer)));
-            let mut attend = AllRows {
-                found,
-                layer,
-                all: &mut all,
-                own: self.own_rows(&saved.segments, false),
-            };
-            let done = forward.run(&mut new, &mut next, &mut attend, w);
-            w.layer = all;
-            done?;
-            new.attn_output = Vec::new();
-            let saved_layer = SavedLayer::Sampled(Arc::clone(found), Box::new(new));
-            saved.layers.layers.push(saved_layer);
-            new = Activations {
-                input: next,
-                ..Activations::default()
-            };
-        }
-        let last = vec![&mut saved.last];
-        found.fill(self.layers.len(), &new, last, |a| vec![&a.input]);
-        Ok(())
+    pub(super) fn write_last(&self, output: &[f32]) {
+        let part = &self.store.layout.last;
+        self.for_each_record(|new, record| write_row(output, new.row, &mut record[part.clone()]));
     }
 
-    /// Gathers the activations of a layer for the backward pass. Attention is recomputed, because
-    /// sampling saves neither its output nor its softmax statistics.
-    pub(super) fn join_rows(
-        &self,
-        layer: usize,
-        found: &ReusedRows,
-        missing: &Activations,
-        mut own: OwnRows<'_>,
-        all: &mut Activations,
-    ) -> Result<()> {
-        found.fill(layer, missing, all.buffers_mut(), Activations::buffers);
-        if let CpuMixer::Attention(attention) = &self.layers[layer].mixer {
-            resize_buffer(&mut all.attn_output, all.q.len());
-            own.attend(attention, all)?;
+    pub(super) fn finish(self, logits: &[f32]) {
+        self.for_each_record(|new, record| {
+            if let Some(row) = new.logits_row {
+                write_row(logits, row, &mut record[self.store.layout.logits.clone()]);
+            }
+        });
+        let keys = self.rows.iter().map(|new| new.key);
+        lock(&self.store.records).extend(keys.zip(self.allocations));
+    }
+
+    fn for_each_record(&self, write: impl Fn(&NewRow, &mut [f32]) + Sync) {
+        let mut slabs = lock(&self.store.slabs);
+        let mut records = slabs.get_consecutive_mut(&self.allocations);
+        // Neighbouring records share a huge page, which two threads would both fault in.
+        let share = records.len().div_ceil(thread_pool::threads());
+        thread_pool::for_each_chunk(&mut records, share, |task, records| {
+            for (new, record) in self.rows[task * share..].iter().zip(records) {
+                write(new, record);
+            }
+        });
+    }
+}
+
+fn write_row(matrix: &[f32], row: usize, to: &mut [f32]) {
+    to.copy_from_slice(&matrix[row * to.len()..][..to.len()]);
+}
+
+/// The records of a training pass.
+#[derive(Debug)]
+pub(crate) struct ReusedRows {
+    store: Arc<SampledRows>,
+    records: Vec<Option<Allocation>>,
+    /// The rows without a record. Reading leaves their values unspecified.
+    pub(crate) missing: Vec<usize>,
+}
+
+impl ReusedRows {
+    pub(super) fn read_layer(&self, layer: usize, activations: &mut Activations) {
+        let parts = &self.store.layout.layers[layer];
+        for (buffer, part) in stored_buffers(activations).into_iter().zip(parts) {
+            self.read(&self.records, part, buffer);
         }
-        Ok(())
+    }
+
+    pub(super) fn read_last(&self, output: &mut Vec<f32>) {
+        self.read(&self.records, &self.store.layout.last, output);
+    }
+
+    /// Reads the logits of `rows`. If any of them has none, it returns false and reads nothing.
+    pub(crate) fn read_logits(
+        &self,
+        rows: impl Iterator<Item = usize>,
+        logits: &mut Vec<f32>,
+    ) -> bool {
+        let part = &self.store.layout.logits;
+        let records: Vec<_> = rows.map(|row| self.records[row].clone()).collect();
+        let has_all = records.iter().all(|record| {
+            record
+                .as_ref()
+                .is_some_and(|record| record.len() == part.end)
+        });
+        if has_all {
+            self.read(&records, part, logits);
+        }
+        has_all
+    }
+
+    /// Copies the rows of `computed` to the places of the missing rows in `all`.
+    pub(super) fn insert_missing(&self, computed: &[f32], all: &mut [f32]) {
+        let width = all.len() / self.records.len();
+        for (index, row) in self.missing.iter().enumerate() {
+            write_row(computed, index, &mut all[row * width..][..width]);
+        }
+    }
+
+    fn read(&self, records: &[Option<Allocation>], part: &Range<usize>, matrix: &mut Vec<f32>) {
+        let width = part.len();
+        resize_buffer(matrix, records.len() * width);
+        let slabs = lock(&self.store.slabs);
+        thread_pool::for_each_chunk(matrix, ROWS_PER_TASK * width, |task, rows| {
+            for (row, record) in rows
+                .chunks_exact_mut(width)
+                .zip(&records[task * ROWS_PER_TASK..])
+            {
+                if let Some(record) = record {
+                    row.copy_from_slice(&slabs.get(record)[part.clone()]);
+                }
+            }
+        });
     }
 }

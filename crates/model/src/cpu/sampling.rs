@@ -2,9 +2,7 @@
 
 use std::{mem, ops::Range};
 
-use super::{
-    Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, lock, resize_buffer,
-};
+use super::{Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, resize_buffer};
 use crate::{
     backend::DeviceData,
     decoder::{PassResult, SamplingPass},
@@ -93,12 +91,7 @@ impl CpuModel {
             pass,
             states,
         };
-        let stores = lock(&self.sampled).wants(pass.adapter, &pass.keys);
-        let mut stored = stores.then(Vec::new);
-        self.run(pass, &mut attend, stored.as_mut(), logits)?;
-        if let Some(layers) = stored {
-            lock(&self.sampled).store(&pass.keys, layers);
-        }
+        self.run(pass, &mut attend, logits)?;
         let vocab = self.output().forward.columns();
         let row = |which| Box::new(logits[which * vocab..][..vocab].to_vec()) as DeviceData;
         Ok(PassResult {
@@ -108,53 +101,44 @@ impl CpuModel {
     }
 
     /// Runs all layers. `logits` receives the logits of the last token of each prompt chunk and of
-    /// each decoding sequence. `stored` receives the activations of all layers, plus an entry whose
-    /// `input` is the last layer's output.
+    /// each decoding sequence. The rows that training can reuse are stored.
     fn run(
         &self,
         pass: &SamplingPass<'_>,
         attend: &mut dyn Attend,
-        mut stored: Option<&mut Vec<Activations>>,
         logits: &mut Vec<f32>,
     ) -> Result<()> {
         let rope = self.rotary.angles(&pass.positions);
+        let writer = self.record_writer(pass);
         self.with_workspace(|w| {
-            // Stored activations outlive the pass, so they can't use the workspace's buffers.
-            let mut layer = match stored {
-                Some(_) => Activations::default(),
-                None => mem::take(&mut w.layer),
-            };
+            let mut layer = mem::take(&mut w.layer);
             let mut next = mem::take(&mut w.next);
             self.embed(&pass.tokens, &mut layer.input);
             for index in 0..self.layers.len() {
                 let lora = pass.adapter.map(|a| LayerLora::new(a, index, None));
                 let forward = self.layer(index, &rope, lora);
                 forward.run(&mut layer, &mut next, attend, w)?;
-                if let Some(stored) = &mut stored {
-                    // The attention output isn't stored: training recomputes it to get the softmax
-                    // statistics.
-                    let attn_output = mem::take(&mut layer.attn_output);
-                    stored.push(mem::take(&mut layer));
-                    layer.attn_output = attn_output;
+                if let Some(writer) = &writer {
+                    writer.write_layer(index, &mut layer);
                 }
                 mem::swap(&mut layer.input, &mut next);
             }
-            if let Some(stored) = &mut stored {
-                stored.push(Activations {
-                    input: layer.input.clone(),
-                    ..Activations::default()
-                });
+            if let Some(writer) = &writer {
+                writer.write_last(&layer.input);
             }
+
             if pass.ends.len() < pass.tokens.len() {
                 self.gather(&layer.input, pass.ends.iter().copied(), &mut next);
                 mem::swap(&mut layer.input, &mut next);
             }
             self.norm.run(&layer.input, &mut w.normed);
             self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
-            w.next = next;
-            if stored.is_none() {
-                w.layer = layer;
+            if let Some(writer) = writer {
+                writer.finish(&w.logits);
             }
+
+            w.next = next;
+            w.layer = layer;
             mem::swap(logits, &mut w.logits);
             Ok(())
         })

@@ -1,7 +1,7 @@
 //! Training passes on a CPU: the forward pass over packed sequences saves activations, and the
 //! backward pass recomputes those of layers with activation checkpointing.
 
-use std::{mem, ops::Range, sync::Arc, time::Duration};
+use std::{mem, ops::Range, time::Duration};
 
 use half::bf16;
 
@@ -10,6 +10,7 @@ use super::{
     backward::LayerBackward,
     buffers::{SavedLayer, SavedLayers},
     resize_buffer,
+    sampled_rows::ReusedRows,
 };
 use crate::{
     adapter::Adapter,
@@ -25,7 +26,7 @@ use crate::{
     packed_rows::{PackedRows, Target},
     training::LayersToSave,
 };
-use tina_model_files::{ModelError, Result};
+use tina_model_files::Result;
 
 /// The saved activations of a forward pass, and everything else that its backward pass needs.
 #[derive(Debug)]
@@ -42,6 +43,8 @@ pub(crate) struct CpuActivations {
     pub(super) last: Vec<f32>,
     /// The final hidden states: the last layer's output after the final norm.
     pub(crate) hidden: Vec<f32>,
+    /// The records from sampling that this pass has used, which also have logits.
+    pub(super) reused: Option<ReusedRows>,
     /// The targets of the last call of [`CpuModel::log_probs`].
     pub(crate) scored: Option<ScoredTargets>,
 }
@@ -97,7 +100,7 @@ impl ScoredTargets {
 /// Attends to earlier tokens within the packed batch, without a KV cache.
 pub(super) struct OwnRows<'a> {
     segments: &'a [Segment],
-    heads: Heads,
+    pub(super) heads: Heads,
     stats: bool,
 }
 
@@ -150,20 +153,10 @@ impl CpuModel {
             layers: SavedLayers::new(&self.pool),
             last: Vec::new(),
             hidden: Vec::new(),
+            reused: None,
             scored: None,
         };
-        if saved.requires_grad
-            && saved.dropout.is_none()
-            && let Some(adapter) = adapter
-            && let Some(found) = self.find_rows(rows, Some(adapter))
-        {
-            let found = Arc::new(found);
-            self.with_workspace(|w| {
-                self.forward_missing_rows(&mut saved, &found, rows, adapter, w)
-            })?;
-            self.norm.run(&saved.last, &mut saved.hidden);
-            return Ok(saved);
-        }
+
         // Layers from `first_saved_layer` on save all their activations. Earlier layers use
         // activation checkpointing.
         let mut first_saved_layer = self.layers.len();
@@ -171,6 +164,35 @@ impl CpuModel {
             first_saved_layer = first_saved_layer.saturating_sub(layers);
             self.pool.prepare(layers, bytes);
         }
+
+        let found = match saved.dropout {
+            None => self.find_rows(rows, adapter),
+            Some(_) => None,
+        };
+        match found.zip(adapter) {
+            Some((found, _)) if keep.is_none() && found.missing.is_empty() => {
+                found.read_last(&mut saved.last);
+                saved.reused = Some(found);
+            }
+            Some((found, adapter)) if first_saved_layer == 0 => {
+                self.with_workspace(|w| {
+                    self.forward_missing_rows(&mut saved, &found, rows, adapter, w)
+                })?;
+                saved.reused = Some(found);
+            }
+            _ => self.forward_all_rows(&mut saved, rows, adapter, first_saved_layer)?,
+        }
+        self.norm.run(&saved.last, &mut saved.hidden);
+        Ok(saved)
+    }
+
+    fn forward_all_rows(
+        &self,
+        saved: &mut CpuActivations,
+        rows: &PackedRows,
+        adapter: Option<&Adapter>,
+        first_saved_layer: usize,
+    ) -> Result<()> {
         self.with_workspace(|w| {
             let mut x = mem::take(&mut w.next);
             self.embed(&rows.tokens, &mut x);
@@ -197,11 +219,9 @@ impl CpuModel {
                 }
                 done?;
             }
-            self.norm.run(&x, &mut saved.hidden);
             saved.last = x;
-            Ok::<_, ModelError>(())
-        })?;
-        Ok(saved)
+            Ok(())
+        })
     }
 
     pub(super) fn own_rows<'a>(&self, segments: &'a [Segment], stats: bool) -> OwnRows<'a> {
@@ -229,7 +249,7 @@ impl CpuModel {
         let mut saved_layers = mem::take(&mut saved.layers);
         self.with_workspace(|w| {
             for (index, layer) in saved_layers.layers.iter_mut().enumerate().rev() {
-                // Layers whose activations must be recomputed or gathered share these buffers.
+                // Layers whose activations must be recomputed share these buffers.
                 let mut shared = mem::take(&mut w.layer);
                 let restored = self.restore(index, layer, &mut shared, adapter, &saved, w);
                 let done = restored.and_then(|activations| {
@@ -265,9 +285,6 @@ impl CpuModel {
         let mut own = self.own_rows(&saved.segments, true);
         match saved_layer {
             SavedLayer::Full(activations) => return Ok(activations),
-            SavedLayer::Sampled(found, missing) => {
-                self.join_rows(index, found, missing, own, shared)?
-            }
             SavedLayer::Checkpoint(input) => {
                 // The checkpoint isn't needed again, so it is moved rather than copied.
                 shared.input = mem::take(input);

@@ -152,7 +152,13 @@ impl CpuModel {
             }
 
             for chunk in self.chunks(targets, allowed) {
-                self.chunk_logits(&saved.hidden, chunk, w);
+                let is_stored = saved
+                    .reused
+                    .as_ref()
+                    .is_some_and(|rows| rows.read_logits(rows_of(chunk.targets), &mut w.logits));
+                if !is_stored {
+                    self.chunk_logits(&saved.hidden, chunk, w);
+                }
                 let probabilities = saved_probs.as_mut().map(|all| &mut all[chunk.range(vocab)]);
                 found.extend(score_chunk(chunk, dist, &mut w.logits, probabilities));
 

@@ -168,7 +168,7 @@ impl Backend for CudaModel {
         )?))
     }
 
-    fn reuse_activations(&self, _adapter: &Adapter, _rows: usize) {}
+    fn reuse_activations(&self, _adapter: &Adapter, _bytes: usize) {}
 
     fn pass_memory(
         &self,

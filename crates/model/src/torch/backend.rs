@@ -145,7 +145,7 @@ impl Backend for TorchModel {
         }))
     }
 
-    fn reuse_activations(&self, _adapter: &Adapter, _rows: usize) {}
+    fn reuse_activations(&self, _adapter: &Adapter, _bytes: usize) {}
 
     fn pass_memory(
         &self,

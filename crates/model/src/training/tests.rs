@@ -250,6 +250,80 @@ fn activation_checkpointing_gives_the_same_gradient_bits() {
     }
 }
 
+fn share(decoder: &Decoder, adapter: &Adapter, bytes: usize) {
+    let shared = crate::SharedAdapter {
+        digest: Vec::new(),
+        adapter: adapter.clone(),
+        probe: Vec::new(),
+        probe_logprobs: Vec::new(),
+    };
+    decoder.share_adapter(shared, bytes);
+}
+
+/// Samples all rows of [`rows`]. Two of the sequences are equal.
+fn sample_all_rows(decoder: &Decoder, adapter: &Adapter) {
+    let mut cache = decoder.new_cache(4, 16).unwrap();
+    let mut logits = Vec::new();
+    for (tokens, slots) in [(&[1, 2, 3][..], 0..3), (&[11, 12][..], 3..4)] {
+        let mut prompt = decoder
+            .open_prompt(&mut cache, tokens)
+            .unwrap()
+            .for_training(true);
+        let next = &mut [(&mut prompt, tokens.len())];
+        decoder
+            .advance(&mut cache, next, &[], Some(adapter), &mut logits)
+            .unwrap();
+        let prompt = prompt.finish().unwrap();
+        for slot in slots {
+            cache.attach(slot, &prompt).unwrap();
+        }
+    }
+    for next in [
+        &[(0, 4), (1, 4), (2, 8), (3, 13)][..],
+        &[(0, 5), (1, 5), (3, 14)],
+        &[(3, 15)],
+    ] {
+        decoder
+            .decode(&mut cache, next, Some(adapter), &mut logits)
+            .unwrap();
+    }
+}
+
+#[test]
+fn reuse_changes_no_bit_with_any_budget_or_with_the_memory_of_an_earlier_adapter() {
+    let config = config("gemma3_text");
+    let weights = MapWeights::random(&config, 9).unwrap();
+    let decoder = load(&config, &weights, Dtype::Bf16);
+    let model = (&*decoder.backend as &dyn Any)
+        .downcast_ref::<CpuModel>()
+        .unwrap();
+    let results = |adapter: &Adapter| {
+        let keep = ForwardOptions {
+            save: SavePolicy::ALL,
+            dropout: None,
+        };
+        let logprobs =
+            decoder.sequence_log_probs(&[11, 12, 13, 14], Some(adapter), &Distribution::FULL);
+        (logprobs.unwrap(), gradients(&decoder, adapter, keep))
+    };
+    let (rows, targets, _) = rows();
+    let token = decoder.pass_memory(&PassShape::at_most(1, 1), None);
+
+    for (seed, tokens) in [(1, 2), (2, 7), (3, 7), (4, 100), (5, 100)] {
+        let adapter = Adapter::random(3, &config, seed).unwrap();
+        let computed = results(&adapter);
+        share(&decoder, &adapter, tokens * token.activations(token.layers));
+        sample_all_rows(&decoder, &adapter);
+
+        let found = model.find_rows(&rows, Some(&adapter)).unwrap();
+        let fits = tokens > rows.len();
+        assert_eq!(found.missing.is_empty(), fits);
+        let target_rows = targets.iter().map(|target| target.row as usize);
+        assert_eq!(found.read_logits(target_rows, &mut Vec::new()), fits);
+        assert_eq!(results(&adapter), computed, "room for {tokens} tokens");
+    }
+}
+
 #[test]
 fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
     for model_type in [
@@ -273,7 +347,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
         };
         let computed = gradients(&decoder, &adapter, keep);
 
-        decoder.share_adapter(b"", &adapter, usize::MAX);
+        share(&decoder, &adapter, usize::MAX);
         let mut cache = decoder.new_cache(2, 16).unwrap();
         let mut logits = Vec::new();
         for (prompt, for_learning) in [([1, 2, 3], true), ([11, 12, 13], false)] {

@@ -1,0 +1,97 @@
+//! A training forward pass that computes only the rows which sampling hasn't stored.
+//!
+//! Its results are bit-identical to those of a whole pass, because the kernels are batch-invariant.
+
+use std::{mem, ops::Range};
+
+use super::{
+    Activations, Attend, Attention, CpuActivations, CpuConvolution, CpuModel,
+    buffers::{SavedLayer, Workspace},
+    resize_buffer,
+    sampled_rows::{ReusedRows, stored_buffers},
+    training::OwnRows,
+};
+use crate::{adapter::Adapter, kernels::delta_net::DeltaRows, packed_rows::PackedRows};
+use tina_model_files::Result;
+
+/// Computes attention for all rows of the pass, and hands the missing rows their part. Models with
+/// recurrent layers never get here, because sampling stores nothing for them.
+struct AllRows<'a> {
+    found: &'a ReusedRows,
+    all: &'a mut Activations,
+    own: OwnRows<'a>,
+}
+
+impl Attend for AllRows<'_> {
+    fn attend(&mut self, layer: &Attention, missing: &mut Activations) -> Result<()> {
+        let (found, all) = (self.found, &mut *self.all);
+        found.insert_missing(&missing.q, &mut all.q);
+        found.insert_missing(&missing.k, &mut all.k);
+        found.insert_missing(&missing.v, &mut all.v);
+        resize_buffer(&mut all.attn_output, all.q.len());
+        self.own.attend(layer, all)?;
+
+        let width = self.own.heads.query_row();
+        for (to, row) in missing
+            .attn_output
+            .chunks_exact_mut(width)
+            .zip(&found.missing)
+        {
+            to.copy_from_slice(&all.attn_output[row * width..][..width]);
+        }
+        Ok(())
+    }
+
+    fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>) {
+        self.own.convolve(convolution, x, out);
+    }
+
+    fn run_delta_net(&mut self, states: &Range<usize>, rows: DeltaRows<'_>, out: &mut [f32]) {
+        self.own.run_delta_net(states, rows, out);
+    }
+}
+
+impl CpuModel {
+    /// Saves all activations of every layer, and the last layer's output.
+    pub(super) fn forward_missing_rows(
+        &self,
+        saved: &mut CpuActivations,
+        found: &ReusedRows,
+        rows: &PackedRows,
+        adapter: &Adapter,
+        w: &mut Workspace,
+    ) -> Result<()> {
+        let of_missing = |all: &[u32]| Vec::from_iter(found.missing.iter().map(|row| all[*row]));
+        let rope = &self.rotary.angles(&of_missing(&rows.positions));
+        let mut missing = mem::take(&mut w.layer);
+        let mut next = mem::take(&mut w.next);
+        self.embed(&of_missing(&rows.tokens), &mut missing.input);
+
+        for layer in 0..self.layers.len() {
+            let mut all = self.pool.take();
+            found.read_layer(layer, &mut all);
+            let mut attend = AllRows {
+                found,
+                all: &mut all,
+                own: self.own_rows(&saved.segments, true),
+            };
+            let forward = self.layer(layer, rope, Some(saved.lora(adapter, layer)));
+            forward.run(&mut missing, &mut next, &mut attend, w)?;
+
+            for (computed, buffer) in stored_buffers(&mut missing)
+                .into_iter()
+                .zip(stored_buffers(&mut all))
+            {
+                found.insert_missing(computed, buffer);
+            }
+            saved.layers.layers.push(SavedLayer::Full(Box::new(all)));
+            mem::swap(&mut missing.input, &mut next);
+        }
+
+        found.read_last(&mut saved.last);
+        found.insert_missing(&missing.input, &mut saved.last);
+        w.layer = missing;
+        w.next = next;
+        Ok(())
+    }
+}

@@ -1,0 +1,123 @@
+//! A bump allocator for floats, whose memory stays mapped from one training step to the next.
+//! Faulting in new pages would take several times as long as writing the values.
+
+use std::{mem, ops::Range};
+
+use crate::{kernels::memory::zeros, memory::cpu_available};
+
+/// The place of one allocation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Allocation {
+    slab: usize,
+    range: Range<usize>,
+}
+
+impl Allocation {
+    pub(super) fn len(&self) -> usize {
+        self.range.len()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Slabs {
+    slabs: Vec<Vec<f32>>,
+    slab_floats: usize,
+    max_floats: usize,
+    /// The slab and the offset at which the free memory starts.
+    free: (usize, usize),
+}
+
+impl Slabs {
+    /// Frees all allocations, and sets the sizes. The memory is kept if they haven't changed.
+    pub(super) fn reset(&mut self, slab_floats: usize, max_floats: usize) {
+        if (slab_floats, max_floats) != (self.slab_floats, self.max_floats) {
+            self.slabs.clear();
+        }
+        self.slab_floats = slab_floats;
+        self.max_floats = max_floats;
+        self.free = (0, 0);
+    }
+
+    /// Allocates `len` floats with unspecified values, unless that would exceed the limit, or leave
+    /// the machine less than half as much memory as the slabs have.
+    pub(super) fn allocate(&mut self, len: usize) -> Option<Allocation> {
+        let (mut slab, mut start) = self.free;
+        if start + len > self.slab_floats {
+            (slab, start) = (slab + 1, 0);
+        }
+        let left = self.max_floats.saturating_sub(slab * self.slab_floats);
+        let size = left.min(self.slab_floats);
+        if start + len > size {
+            return None;
+        }
+
+        if slab == self.slabs.len() {
+            // Runs that start together all count on the same free memory, so a reserve is left.
+            let reserve = size_of::<f32>() * (size + slab * self.slab_floats / 2);
+            if cpu_available().is_some_and(|available| available < reserve) {
+                return None;
+            }
+            self.slabs.push(zeros(size));
+        }
+        self.free = (slab, start + len);
+        Some(Allocation {
+            slab,
+            range: start..start + len,
+        })
+    }
+
+    pub(super) fn get(&self, allocation: &Allocation) -> &[f32] {
+        &self.slabs[allocation.slab][allocation.range.clone()]
+    }
+
+    /// Borrows allocations that were made directly after one another.
+    pub(super) fn get_consecutive_mut(&mut self, allocations: &[Allocation]) -> Vec<&mut [f32]> {
+        let first_slab = allocations.first().map_or(0, |first| first.slab);
+        let by_slab = allocations.chunk_by(|a, b| a.slab == b.slab);
+        let mut slices = Vec::with_capacity(allocations.len());
+        for (slab, allocations) in self.slabs[first_slab..].iter_mut().zip(by_slab) {
+            let mut rest = &mut slab[allocations[0].range.start..];
+            for allocation in allocations {
+                let (slice, after) = mem::take(&mut rest).split_at_mut(allocation.len());
+                slices.push(slice);
+                rest = after;
+            }
+        }
+        slices
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allocations_are_disjoint_and_stay_within_the_limit() {
+        let mut slabs = Slabs::default();
+        slabs.reset(10, 25);
+        let all = [4, 4, 4, 6, 5].map(|len| slabs.allocate(len).unwrap());
+        assert_eq!(slabs.allocate(1), None);
+        assert_eq!(slabs.slabs.iter().map(Vec::capacity).sum::<usize>(), 25);
+
+        for (index, slice) in slabs.get_consecutive_mut(&all[1..]).into_iter().enumerate() {
+            slice.fill(index as f32 + 1.0);
+        }
+        for (index, allocation) in all.iter().enumerate() {
+            assert_eq!(slabs.get(allocation), vec![index as f32; allocation.len()]);
+        }
+    }
+
+    #[test]
+    fn memory_is_kept_until_the_limit_changes() {
+        let mut slabs = Slabs::default();
+        slabs.reset(10, 25);
+        let first = slabs.allocate(4);
+        slabs.reset(10, 25);
+        assert_eq!(slabs.slabs.len(), 1);
+        assert_eq!(slabs.allocate(4), first);
+
+        slabs.reset(10, 0);
+        assert_eq!(slabs.allocate(4), None);
+        assert!(slabs.slabs.is_empty());
+    }
+}
