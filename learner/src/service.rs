@@ -26,7 +26,7 @@ use tina_base::{device::DeviceName, host::is_loopback_url, threads::run_blocking
 use tina_config::RunConfig;
 use tina_model::{Device, OperationCounter, Updates};
 use tina_net::{
-    adapters::{GrpcTransport, TransportError},
+    adapters::{GrpcTransport, TransportError, Uploader},
     client::{AuthInterceptor, ClientOptions, LocateError, learning_client},
     gpu_link::NcclTransport,
     listener::ListenOptions,
@@ -199,7 +199,12 @@ enum Activity {
 impl Learner {
     fn uploads(&self, session: &Session<Self>) -> GrpcTransport {
         let is_local = self.options.is_supervised && is_loopback_url(&self.options.coordinator.url);
-        session.adapters().with_local_uploads(is_local)
+        let uploader = if is_local {
+            Uploader::LocalChild
+        } else {
+            Uploader::Other
+        };
+        session.adapters().with_uploader(uploader)
     }
 
     /// Serves the coordinator, reconnecting as needed, until the run is over. Returns the reason

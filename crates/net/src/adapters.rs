@@ -40,7 +40,16 @@ pub const MAX_ADAPTER_BYTES: u64 = 4 << 30;
 /// The number of consecutive attempts without progress after which an adapter transfer fails.
 const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 6;
 
-/// The metadata key that marks the uploads of [`GrpcTransport::with_local_uploads`].
+/// Where an upload comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Uploader {
+    /// A process that the coordinator has started, and that reaches it over loopback. The bytes don't
+    /// leave the machine, so they aren't hashed again.
+    LocalChild,
+    Other,
+}
+
+/// The metadata key that marks the uploads of [`Uploader::LocalChild`].
 const LOCAL_UPLOAD_KEY: &str = "tina-local-upload";
 
 /// An adapter transfer failed. `version` is the requested policy version.
@@ -100,7 +109,7 @@ pub struct GrpcTransport {
     longest_wait: Duration,
     /// How long a fetch waits for the next chunk before it retries.
     chunk_deadline: Duration,
-    has_local_uploads: bool,
+    uploader: Uploader,
 }
 
 /// A temporary failure of a transfer.
@@ -205,7 +214,7 @@ impl GrpcTransport {
             limit: MAX_ADAPTER_BYTES,
             longest_wait: backoff::MAX_DELAY,
             chunk_deadline: CHUNK_DEADLINE,
-            has_local_uploads: false,
+            uploader: Uploader::Other,
         }
     }
 
@@ -217,11 +226,9 @@ impl GrpcTransport {
         self
     }
 
-    /// Declares that uploads go over loopback to the coordinator that started this process. The bytes
-    /// don't leave the machine, so the coordinator doesn't hash them again.
     #[must_use]
-    pub fn with_local_uploads(mut self, is_local: bool) -> Self {
-        self.has_local_uploads = is_local;
+    pub fn with_uploader(mut self, uploader: Uploader) -> Self {
+        self.uploader = uploader;
         self
     }
 
@@ -345,7 +352,7 @@ impl GrpcTransport {
     ) -> Result<u64, AttemptError> {
         let mut client = self.client.clone();
         let mut request = Request::new(chunks);
-        if self.has_local_uploads {
+        if self.uploader == Uploader::LocalChild {
             request
                 .metadata_mut()
                 .insert(LOCAL_UPLOAD_KEY, MetadataValue::from_static("1"));

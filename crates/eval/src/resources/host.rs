@@ -40,8 +40,8 @@ impl HostWork {
         if cluster.ranks > 1 {
             iteration += f64::from(cluster.ranks - 1) * send + load;
         }
-        // The coordinator verifies the digest, and the workers that it has started rely on that.
-        let publish = hash + send + hash;
+        // The coordinator and the workers that it has started rely on the learner's digest.
+        let publish = hash + send;
 
         // Only a worker in the learner's own process gets an adapter without a transfer.
         let is_colocated = matches!(run.config.colocated_workers().first(), Some(Some(_)));

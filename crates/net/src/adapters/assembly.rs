@@ -41,6 +41,10 @@ impl Assembly {
         self.hash = None;
     }
 
+    pub(super) fn checks_digest(&self) -> bool {
+        self.hash.is_some()
+    }
+
     pub(super) fn version(&self) -> &PolicyVersion {
         &self.version
     }

@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt as _};
 use tokio::{sync::Semaphore, time::timeout};
 use tonic::Status;
 
-use super::{Assembly, TransportError};
+use super::{Assembly, TransportError, Uploader};
 use crate::client::CHUNK_DEADLINE;
 use tina_proto::v1::{AdapterChunk, PolicyVersion};
 
@@ -98,7 +98,7 @@ impl Inbox {
         &self,
         mut stream: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
         stored: impl FnOnce(&PolicyVersion) -> Option<u64>,
-        is_local: bool,
+        uploader: Uploader,
     ) -> Result<Publication, Status> {
         let _place = self.streams.try_acquire().map_err(|_| {
             Status::resource_exhausted("too many adapters are being published at once; retry later")
@@ -118,6 +118,8 @@ impl Inbox {
         // If the first chunk has data at offset 0, the sender is starting over, so the partial
         // upload is dropped.
         let partial = self.take(&version.digest);
+        let is_local = uploader == Uploader::LocalChild;
+        let partial = partial.filter(|partial| is_local || partial.checks_digest());
         let resumes = probe || first.offset > 0;
         let kept = if resumes { partial } else { None };
         let mut receiving = Receiving {

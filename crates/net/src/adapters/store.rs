@@ -15,7 +15,7 @@ use tina_proto::v1::{
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    LOCAL_UPLOAD_KEY, chunks,
+    LOCAL_UPLOAD_KEY, Uploader, chunks,
     inbox::{Inbox, Publication},
 };
 
@@ -86,19 +86,19 @@ impl AdapterStore {
         &self,
         chunks: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
     ) -> Result<PublishReply, Status> {
-        self.receive_from(chunks, false).await
+        self.receive_from(chunks, Uploader::Other).await
     }
 
     async fn receive_from(
         &self,
         chunks: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
-        is_local: bool,
+        uploader: Uploader,
     ) -> Result<PublishReply, Status> {
         let stored = |version: &PolicyVersion| {
             let bytes = self.get(&version.digest)?;
             Some(bytes.len() as u64)
         };
-        let (version, held) = match self.inbox.receive(chunks, stored, is_local).await? {
+        let (version, held) = match self.inbox.receive(chunks, stored, uploader).await? {
             Publication::Held { version, held } => (version, held),
             Publication::Complete { version, bytes } => {
                 let held = bytes.len() as u64;
@@ -140,8 +140,12 @@ impl Adapters for AdapterStore {
         &self,
         request: Request<Streaming<AdapterChunk>>,
     ) -> Result<Response<PublishReply>, Status> {
-        let is_local = is_local_upload(&request);
-        let reply = self.receive_from(request.into_inner(), is_local).await?;
+        let uploader = if is_local_upload(&request) {
+            Uploader::LocalChild
+        } else {
+            Uploader::Other
+        };
+        let reply = self.receive_from(request.into_inner(), uploader).await?;
         Ok(Response::new(reply))
     }
 }

@@ -321,22 +321,46 @@ async fn the_inbox_refuses_a_publication_that_names_no_version_or_lies() {
         ..AdapterChunk::default()
     };
     let status = inbox
-        .receive(stream::iter([Ok(nameless)]), |_| None, false)
+        .receive(stream::iter([Ok(nameless)]), |_| None, Uploader::Other)
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     bytes[0] ^= 1;
     let lie = chunk(&version, 0, 100, &bytes);
     let status = inbox
-        .receive(stream::iter([Ok(lie)]), |_| None, false)
+        .receive(stream::iter([Ok(lie)]), |_| None, Uploader::Other)
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::DataLoss);
     // No bytes of the corrupt upload are kept.
     let probe = chunk(&version, 0, 100, b"");
     let answer = inbox
-        .receive(stream::iter([Ok(probe)]), |_| None, false)
+        .receive(stream::iter([Ok(probe)]), |_| None, Uploader::Other)
         .await
         .unwrap();
     assert_eq!(answer, Publication::Held { version, held: 0 });
+}
+
+#[tokio::test]
+async fn a_local_upload_is_not_hashed_so_nobody_else_can_resume_it() {
+    let inbox = Inbox::new(1000);
+    let (version, _) = adapter(100);
+    let upload = async |bytes: &[u8], uploader| {
+        let chunks = stream::iter([Ok(chunk(&version, 0, 100, bytes))]);
+        inbox.receive(chunks, |_| None, uploader).await.unwrap()
+    };
+    assert!(matches!(
+        upload(&[0; 100], Uploader::LocalChild).await,
+        Publication::Complete { .. }
+    ));
+
+    upload(&[0; 50], Uploader::LocalChild).await;
+    assert!(matches!(
+        upload(b"", Uploader::LocalChild).await,
+        Publication::Held { held: 50, .. }
+    ));
+    assert!(matches!(
+        upload(b"", Uploader::Other).await,
+        Publication::Held { held: 0, .. }
+    ));
 }
