@@ -4,7 +4,7 @@
 //!
 //! The engine keeps sampling meanwhile, and switches to the new adapter between two decoding steps.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tina_model::{Adapter, Decoder, Distribution, ModelError, SharedAdapter};
 use tina_net::adapters::TransportError;
@@ -23,8 +23,16 @@ use crate::check::RunPlan;
 pub(crate) struct AdapterLoader {
     pub(crate) decoder: Arc<Decoder>,
     pub(crate) plan: RunPlan,
-    /// How long this worker's first probe took. The scheduler estimates a worker's speed from that.
-    probe_seconds: Arc<OnceLock<f64>>,
+    probe_timing: Arc<Mutex<ProbeTiming>>,
+}
+
+/// The scheduler estimates a worker's speed from the time of its probe.
+#[derive(Debug, Default)]
+struct ProbeTiming {
+    /// The number of adapters that were taken over from the learner.
+    adopted: u64,
+    /// The time of the last probe that the worker computed itself.
+    seconds: f64,
 }
 
 /// An adapter that is packed and ready for sampling.
@@ -78,7 +86,7 @@ impl AdapterLoader {
         Self {
             decoder,
             plan,
-            probe_seconds: Arc::default(),
+            probe_timing: Arc::default(),
         }
     }
 
@@ -97,18 +105,29 @@ impl AdapterLoader {
     }
 
     /// Takes over the adapter of a learner in this process, with its log-probs for the probe. The
-    /// first probe is computed anyway, in order to time it.
+    /// worker still computes the probe at doubling intervals, in order to time it.
     pub(crate) fn adopt(
         &self,
         version: PolicyVersion,
         shared: SharedAdapter,
     ) -> Result<ReadyAdapter, AdapterError> {
-        match self.probe_seconds.get() {
-            Some(&seconds) if shared.probe[..] == self.plan.probe[..] => {
-                ReadyAdapter::new(version, shared.adapter, shared.probe_logprobs, seconds)
-            }
-            _ => self.prepare(version, shared.adapter),
+        let mut timing = self
+            .probe_timing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        timing.adopted += 1;
+        if !timing.adopted.is_power_of_two() && shared.probe[..] == self.plan.probe[..] {
+            return ReadyAdapter::new(
+                version,
+                shared.adapter,
+                shared.probe_logprobs,
+                timing.seconds,
+            );
         }
+
+        let ready = self.prepare(version, shared.adapter)?;
+        timing.seconds = ready.acknowledgement.seconds;
+        Ok(ready)
     }
 
     /// Computes the adapter's log-probs for the probe, a short fixed sequence that verifies weight
@@ -124,7 +143,6 @@ impl AdapterLoader {
             .sequence_log_probs(&self.plan.probe, Some(&adapter), &Distribution::FULL)
             .map_err(|error| AdapterError::model(&version, error))?;
         let seconds = start.elapsed().as_secs_f64();
-        self.probe_seconds.get_or_init(|| seconds);
         ReadyAdapter::new(version, adapter, probe_logprobs, seconds)
     }
 }
@@ -183,10 +201,11 @@ mod tests {
                 .acknowledgement
         };
 
-        let (first, second) = (adopt(&shared), adopt(&shared));
+        let [first, second, third, fourth] = [&shared; 4].map(adopt);
         assert_ne!(first.probe_logprobs, shared.probe_logprobs);
-        assert_eq!(second.probe_logprobs, shared.probe_logprobs);
-        assert_eq!(second.seconds, first.seconds);
+        assert_eq!(third.probe_logprobs, shared.probe_logprobs);
+        assert_eq!(third.seconds, second.seconds);
+        assert_eq!(fourth.probe_logprobs, first.probe_logprobs);
 
         shared.probe.pop();
         assert_eq!(adopt(&shared).probe_logprobs, first.probe_logprobs);

@@ -270,6 +270,30 @@ fn a_limited_update_is_replayed_with_its_own_probe_if_the_fork_has_other_prompts
     assert_eq!(digests(&bench, "b")[..4], digests(&bench, "a")[..4]);
 }
 
+#[test]
+fn a_subsampled_kl_term_is_the_same_with_two_ranks_and_in_a_replay() {
+    let bench = Bench::new();
+    let options = format!(
+        "--set algorithm.kl_beta=0.1 --set algorithm.kl_subsample=0.25 \
+         --set algorithm.prompts_per_step=8 --set algorithm.completions_per_prompt=2 \
+         --set learner.micro_batch_tokens=32 {FEW_CHECKPOINTS}"
+    );
+    train(&bench, "a", &options);
+    let steps: Vec<_> = bench
+        .steps("a")
+        .into_iter()
+        .map(|step| step.learner.unwrap())
+        .collect();
+    assert!(
+        steps[..4]
+            .iter()
+            .any(|step| step.completions_trained < 16 && step.kl > 0.0)
+    );
+
+    train(&bench, "b", "--from a@4 --set learner.ranks=2");
+    assert_eq!(digests(&bench, "b"), digests(&bench, "a"));
+}
+
 /// Smaller micro-batches change the gradient by rounding, as another processor would.
 #[test]
 fn a_step_that_is_rebuilt_with_other_rounding_keeps_all_inherited_steps() {

@@ -1082,7 +1082,7 @@ section! {
         /// `--join-file` sets this when it opens the default address to other machines.
         port_fallback: bool = false;
         /// Address at which other machines reach this one, `HOST` or `HOST:PORT`, if `listen` is a wildcard
-        /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run RUN`
+        /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run FOLDER`
         /// finds it, and to the join file (`tina up --join-file`).
         advertise: Option<String> = None;
         /// Port of the dashboard and of `/metrics` (`docs/reports.md`), on the address of `listen`

@@ -10,6 +10,15 @@ impl RunConfig {
     /// policy is zero. The combination is still accepted, because earlier releases accepted it.
     pub fn kl_penalty_warning(&self) -> Option<&'static str> {
         let algorithm = &self.algorithm;
+        let is_k1_in_loss =
+            algorithm.kl_estimator == KlEstimator::K1 && algorithm.kl_in == KlIn::Loss;
+        if algorithm.kl_beta > 0.0 && is_k1_in_loss {
+            return Some(
+                "algorithm.kl_estimator = \"k1\" has an expected gradient of 0 in the loss, so the KL \
+             penalty only adds noise; use \"k2\" or \"k3\", or set algorithm.kl_in = \"reward\"",
+            );
+        }
+
         let has_token_advantages = algorithm.entropy_bonus > 0.0 || self.has_teacher();
         if algorithm.kl_subsample.is_some() && has_token_advantages {
             return Some(
@@ -17,16 +26,6 @@ impl RunConfig {
                  because they give nearly every group a learning signal",
             );
         }
-
-        let is_k1_in_loss =
-            algorithm.kl_estimator == KlEstimator::K1 && algorithm.kl_in == KlIn::Loss;
-        if algorithm.kl_beta == 0.0 || !is_k1_in_loss {
-            return None;
-        }
-
-        Some(
-            "algorithm.kl_estimator = \"k1\" has an expected gradient of 0 in the loss, so the KL \
-             penalty only adds noise; use \"k2\" or \"k3\", or set algorithm.kl_in = \"reward\"",
-        )
+        None
     }
 }

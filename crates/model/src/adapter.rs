@@ -325,7 +325,7 @@ impl Adapter {
     /// Writes PEFT's `adapter_model.safetensors`. The same weights give the same bytes.
     ///
     /// # Errors
-    /// Fails if the weights can't be copied from their device.
+    /// Fails if the weights aren't f32 tensors in host memory.
     pub fn to_safetensors(&self) -> Result<Vec<u8>> {
         let matrices: Vec<&Tensor> = self.matrices.iter().collect();
         let metadata = HashMap::from([("format".to_owned(), "pt".to_owned())]);

@@ -255,7 +255,8 @@ pub struct AdapterLoaded {
     #[prost(float, repeated, tag = "2")]
     pub probe_logprobs: ::prost::alloc::vec::Vec<f32>,
     /// The time to parse, check and pack the adapter and to compute the probe's log-probs. The engine
-    /// keeps sampling with the old adapter meanwhile.
+    /// keeps sampling with the old adapter meanwhile. A worker that takes over the probe of a learner in
+    /// its process repeats its last time.
     #[prost(double, tag = "3")]
     pub seconds: f64,
     /// Not empty: the adapter could not be loaded, and why.
@@ -886,7 +887,8 @@ pub struct StepMetrics {
     #[prost(double, tag = "1")]
     pub loss: f64,
     /// The mean per-token KL divergence from the reference model, over the tokens in the loss, or over all
-    /// scored tokens if the penalty is applied to the reward; 0 if kl_beta is 0.
+    /// scored tokens if the penalty is applied to the reward; 0 if kl_beta is 0. With kl_subsample, it is
+    /// an estimate for the whole batch from the groups that were computed.
     #[prost(double, tag = "2")]
     pub kl: f64,
     #[prost(double, tag = "3")]
@@ -1524,6 +1526,7 @@ pub mod adapters_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// First chunk: offset 0 with total and version; the server verifies the digest at the end.
+        /// It skips that for a call over loopback with the metadata key `tina-local-upload`.
         pub async fn publish(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AdapterChunk>,
@@ -1569,6 +1572,7 @@ pub mod adapters_server {
             request: tonic::Request<super::AdapterRequest>,
         ) -> std::result::Result<tonic::Response<Self::FetchStream>, tonic::Status>;
         /// First chunk: offset 0 with total and version; the server verifies the digest at the end.
+        /// It skips that for a call over loopback with the metadata key `tina-local-upload`.
         async fn publish(
             &self,
             request: tonic::Request<tonic::Streaming<super::AdapterChunk>>,

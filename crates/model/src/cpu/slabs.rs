@@ -5,6 +5,15 @@ use std::{mem, ops::Range};
 
 use crate::{kernels::memory::zeros, memory::cpu_available};
 
+/// Returns how much of the `available` memory must stay free while slabs grow to `limit` bytes. Runs
+/// that start together all count on the same memory, and have yet to allocate what training needs.
+/// A run that is alone reaches its limit first.
+fn reserve_bytes(limit: usize, available: usize) -> usize {
+    (available.saturating_sub(limit) / 3 * 2)
+        .min(limit)
+        .max(available / 16)
+}
+
 /// The place of one allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Allocation {
@@ -23,6 +32,7 @@ pub(super) struct Slabs {
     slabs: Vec<Vec<f32>>,
     slab_floats: usize,
     max_floats: usize,
+    reserve_bytes: usize,
     /// The slab and the offset at which the free memory starts.
     free: (usize, usize),
 }
@@ -32,6 +42,8 @@ impl Slabs {
     pub(super) fn reset(&mut self, slab_floats: usize, max_floats: usize) {
         if (slab_floats, max_floats) != (self.slab_floats, self.max_floats) {
             self.slabs.clear();
+            self.reserve_bytes =
+                reserve_bytes(size_of::<f32>() * max_floats, cpu_available().unwrap_or(0));
         }
         self.slab_floats = slab_floats;
         self.max_floats = max_floats;
@@ -39,7 +51,7 @@ impl Slabs {
     }
 
     /// Allocates `len` floats with unspecified values, unless that would exceed the limit, or leave
-    /// the machine less than half as much memory as the slabs have.
+    /// the machine too little memory.
     pub(super) fn allocate(&mut self, len: usize) -> Option<Allocation> {
         let (mut slab, mut start) = self.free;
         if start + len > self.slab_floats {
@@ -52,9 +64,7 @@ impl Slabs {
         }
 
         if slab == self.slabs.len() {
-            // Runs that start together all count on the same free memory, so a reserve is left.
-            let reserve = size_of::<f32>() * (size + slab * self.slab_floats / 2);
-            if cpu_available().is_some_and(|available| available < reserve) {
+            if cpu_available().is_some_and(|available| available < self.reserve_bytes) {
                 return None;
             }
             self.slabs.push(zeros(size));
@@ -105,6 +115,21 @@ mod tests {
         for (index, allocation) in all.iter().enumerate() {
             assert_eq!(slabs.get(allocation), vec![index as f32; allocation.len()]);
         }
+    }
+
+    #[test]
+    fn slabs_stop_growing_at_the_reserve() {
+        // The default limit keeps room for other runs, and a larger one can still be reached.
+        assert_eq!(reserve_bytes(8_000, 20_000), 8_000);
+        assert_eq!(reserve_bytes(17_000, 20_000), 2_000);
+        assert_eq!(reserve_bytes(30_000, 20_000), 1_250);
+
+        let mut slabs = Slabs::default();
+        slabs.reset(10, 25);
+        slabs.allocate(4).unwrap();
+        slabs.reserve_bytes = usize::MAX;
+        assert!(slabs.allocate(4).is_some());
+        assert_eq!(slabs.allocate(4).is_none(), cpu_available().is_some());
     }
 
     #[test]
