@@ -343,6 +343,8 @@ fn loader(
             check_weights(&inputs.config, recorded)?;
         }
         given_adapters::check(&inputs.config, &inputs.text.config, &earlier)?;
+        let note = |text: String| drop(events.send(RunEvent::Note(text)));
+        given_adapters::announce(&inputs.config, &earlier, note);
         Ok(inputs)
     }
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::{
     compatibility::server::Server,
-    fixtures::{Bench, Ended},
+    fixtures::{Bench, Ended, tina},
 };
 
 const TRAIN: &str = "train run.toml --set run.name=r --set run.steps=3 --set run.keep_every=1 \
@@ -120,6 +120,58 @@ fn commands_say_which_step_they_take() {
     ] {
         expect(&bench, line, status, words);
     }
+}
+
+#[test]
+fn a_config_s_adapters_say_which_step_they_are() {
+    let bench = trained();
+    let line = "train run.toml --set run.name=next --set run.steps=1 \
+        --set lora.init_from=runs/r@best --set teacher.adapter=runs/r@latest";
+
+    let ended = expect(&bench, line, 0, "");
+    let output = ended.stdout + &ended.stderr;
+    for words in [
+        "lora.init_from: using runs/r@best: step 2\n",
+        "teacher.adapter: using runs/r@latest: step 3 (best is step 2)\n",
+    ] {
+        assert!(output.contains(words), "{output}");
+    }
+}
+
+#[test]
+fn the_hints_after_a_run_all_name_its_best_adapter() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    let bench = Bench::new();
+    let reward = "import os\ndef compute_score(**_): return float(not os.path.exists('fail'))";
+    fs::write(bench.path("r.py"), reward).unwrap();
+    let train = "train run.toml --set run.name=r --set run.steps=2 --set eval.every=1 \
+        --set reward=[{kind='python',path='r.py'}]";
+
+    let first = expect(&bench, &format!("{train} --stop-after 1"), 0, "").stdout;
+    fs::write(bench.path("fail"), "").unwrap();
+    let worse = expect(&bench, &format!("{train} --resume"), 0, "").stdout;
+
+    assert!(!first.contains("@best"), "{first}");
+    for command in ["sample", "serve", "export"] {
+        assert!(worse.contains(&format!("{command} runs/r@best")), "{worse}");
+    }
+}
+
+#[test]
+fn a_worker_and_a_learner_find_a_run_by_its_name() {
+    let bench = Bench::new();
+    let _roles = ["rollout-worker", "learner"].map(|role| {
+        let mut command = tina();
+        command
+            .current_dir(bench.path(""))
+            .args([role, "--run", "r"]);
+        bench.spawn_role(command)
+    });
+
+    let coordinator = bench.coordinator_with("r", &["--set", "run.steps=1"]);
+    assert_eq!(coordinator.finish().summary()["steps"], 1);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use tina_run::{
 };
 use tokio::time::Instant;
 
-use crate::Failure;
+use crate::{Failure, arguments::run_folder};
 
 /// How long a learner or rollout worker started with `--run` waits for the coordinator to write its
 /// address file, and how often it checks for the file.
@@ -129,8 +129,8 @@ pub(crate) struct Join {
     /// Address of the coordinator, e.g. http://127.0.0.1:7461
     #[arg(long, value_name = "URL", required_unless_present = "run")]
     pub(crate) coordinator: Option<String>,
-    /// Folder of the run, instead of --coordinator: waits for the coordinator to write its address
-    /// there (cluster.advertise)
+    /// Folder of the run, or its name under runs/, instead of --coordinator: waits for the
+    /// coordinator to write its address there (cluster.advertise)
     #[arg(long, value_name = "DIR", conflicts_with = "coordinator")]
     run: Option<PathBuf>,
     /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps
@@ -162,12 +162,13 @@ impl Join {
             return Ok(options);
         };
 
-        if attempt::coordinator_address(&run).is_none() {
+        // The folder may not exist yet, so its name is resolved again at each attempt.
+        if attempt::coordinator_address(&run_folder(&run)).is_none() {
             tracing::info!("waiting for a coordinator in {}", run.display());
         }
         let until = Instant::now() + RUN_DEADLINE;
         let mut options = loop {
-            match options_for_run(&run, &self.credentials, role) {
+            match options_for_run(&run_folder(&run), &self.credentials, role) {
                 Err(_) if Instant::now() < until => tokio::time::sleep(RUN_INTERVAL).await,
                 found => break found?,
             }
@@ -175,7 +176,8 @@ impl Join {
 
         let credentials = self.credentials.clone();
         options.locator = Some(Arc::new(move |_| {
-            options_for_run(&run, &credentials, role).map_err(|error| error.to_string().into())
+            options_for_run(&run_folder(&run), &credentials, role)
+                .map_err(|error| error.to_string().into())
         }));
         Ok(options)
     }

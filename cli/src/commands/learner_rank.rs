@@ -11,6 +11,7 @@ use tina_run::attempt;
 
 use crate::{
     Failure,
+    arguments::run_folder,
     cluster::{
         colocation::{self, Shutdown},
         connection::{Credentials, Reconnect},
@@ -24,7 +25,7 @@ pub(crate) struct Args {
     /// Address where the learner listens for ranks, e.g. http://10.0.0.1:7462
     #[arg(long, value_name = "URL", required_unless_present = "run")]
     learner: Option<String>,
-    /// Folder of the run, instead of --learner: the address of a learner on this machine is read from there
+    /// Folder of the run, or its name under runs/, instead of --learner: the address of a learner on this machine is read from there
     #[arg(long, value_name = "DIR", conflicts_with = "learner")]
     run: Option<PathBuf>,
     /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, the same kind as the learner's
@@ -53,7 +54,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let rank0 = match (&args.learner, &args.run) {
+    let run_dir = args.run.as_deref().map(run_folder);
+    let rank0 = match (&args.learner, &run_dir) {
         (Some(url), _) => Rank0::At(url.clone()),
         (None, Some(run)) => Rank0::In(run.join(ADDRESS_FILE)),
         (None, None) => {
@@ -63,7 +65,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let id = super::process_id(args.id.as_deref(), "learner-rank")?;
     let mut client = args.credentials.client_options("", Role::Learner)?;
     client.run_id.clone_from(&args.run_id);
-    if let (None, Some(run)) = (&args.run_id, args.run.clone()) {
+    if let (None, Some(run)) = (&args.run_id, run_dir) {
         // A learner that was killed leaves its address in the folder.
         client.locator = Some(Arc::new(move |options| {
             let run_id = attempt::run_id(&run)?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
 use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig, ModelError};
+use tina_run::open::describe_adapter_path;
 
 use crate::start::inputs::EarlierStart;
 
@@ -48,6 +49,22 @@ pub(crate) fn check(
             .map_err(|error| UnusableAdapter::new("teacher.adapter", path, error))?;
     }
     Ok(())
+}
+
+/// Says which step each adapter is from, because `best` and `latest` move while their run trains.
+pub(crate) fn announce(config: &RunConfig, earlier: &EarlierStart, note: impl Fn(String)) {
+    let mut adapters = vec![("teacher.adapter", &config.teacher.adapter)];
+    if earlier.initial_adapter.is_none() {
+        adapters.push(("lora.init_from", &config.lora.init_from));
+    }
+
+    for (key, path) in adapters {
+        if let Some(path) = path
+            && let Some(line) = describe_adapter_path(Path::new(path))
+        {
+            note(format!("{key}: {line}"));
+        }
+    }
 }
 
 fn check_teacher(path: &Path, config: &RunConfig, policy: &ModelConfig) -> Result<(), ModelError> {

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 
 use serde_json::{Value, json};
 use tina_base::shell;
-use tina_config::RunConfig;
+use tina_config::{AdapterName, RunConfig};
 use tina_coordinator::RunSummary;
 use tina_proto::v1::TaskMetric;
 use tina_results::{
@@ -142,6 +142,10 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
             println!("Held-out loss: {loss:.3}");
         }
     }
+    print_next_commands(summary, config);
+}
+
+fn print_next_commands(summary: &RunSummary, config: &RunConfig) {
     let Some(adapter) = &summary.adapter else {
         return;
     };
@@ -153,15 +157,21 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
     };
     let tina = invocation::program();
     let adapter = shell::short_path(adapter).display().to_string();
-    let run = shell::argument(&shell::short_path(&summary.run_dir).to_string_lossy());
+    let folder = shell::short_path(&summary.run_dir).display().to_string();
+    let run = shell::argument(&folder);
+    // The commands have different defaults, so users would otherwise try one adapter and export another.
+    let model = match summary.earlier_best {
+        Some(_) => shell::argument(&format!("{folder}@{}", AdapterName::Best)),
+        None => run.clone(),
+    };
     // Every model can be exported to a folder, but not every tokenizer fits a GGUF file.
     let merged = shell::argument(&format!("{}-merged", config.run.name));
     println!(
         "The adapter, in PEFT's format: {adapter}\n\
          View the run in a browser:\n  {tina} show {run}\n\
-         Chat with the trained model:\n  {tina} sample {run} \"{question}\"\n\
-         Serve it, for a browser and via the OpenAI API:\n  {tina} serve {run}\n\
-         Export it for transformers and vLLM (or to a .gguf file, for llama.cpp and Ollama):\n  {tina} export {run} --out {merged}"
+         Chat with the trained model:\n  {tina} sample {model} \"{question}\"\n\
+         Serve it, for a browser and via the OpenAI API:\n  {tina} serve {model}\n\
+         Export it for transformers and vLLM (or to a .gguf file, for llama.cpp and Ollama):\n  {tina} export {model} --out {merged}"
     );
 }
 
@@ -197,7 +207,7 @@ fn print_caveats(summary: &RunSummary, measure: Measure) {
     if let Some(best) = &summary.earlier_best {
         let result = words::result(best, measure);
         println!(
-            "`tina export` takes the best adapter by default, which is that of step {}: {result}. \
+            "The commands below use the best adapter, which is that of step {}: {result}. \
              That figure is optimistic, because it selected the adapter.",
             best.step
         );

@@ -33,7 +33,7 @@ pub use self::{
     config::{check_config, follow_moved_run, load_stored_config, owning_run, parse_config},
     hub_commits::HubCommits,
     origin::{ChangedInput, Origin, RunRecord, chat_template, local_model_digest},
-    reference::{describe_step, find_step, locate_run, run_folder},
+    reference::{describe_adapter_path, describe_step, find_step, locate_run, run_folder},
 };
 use crate::{
     RunIdentity,

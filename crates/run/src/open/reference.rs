@@ -81,6 +81,19 @@ pub fn describe_step(
     describe(run_dir, name, &meaning)
 }
 
+/// Returns the line of [`describe_step`] for a path such as `RUN/adapters/best`, which is what
+/// `RUN@best` in a config stands for. Returns `None` for an adapter outside a run.
+pub fn describe_adapter_path(path: &Path) -> Option<String> {
+    let name: AdapterName = path.file_name()?.to_str()?.parse().ok()?;
+    let run_dir = path.parent()?.parent()?;
+    if name.folder_in(run_dir)? != path {
+        return None;
+    }
+
+    let step = find_adapter(&name.to_string(), run_dir).ok()?.step?;
+    Some(describe_step(run_dir, name, step, None))
+}
+
 fn describe(run_dir: &Path, name: AdapterName, meaning: &str) -> String {
     format!(
         "using {}@{name}: {meaning}",
