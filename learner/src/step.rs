@@ -186,9 +186,15 @@ impl LearnerRun {
             add_cost(&mut metrics, &cost);
         }
 
-        let share = train.algorithm.kl_subsample;
-        let subsample =
-            share.map(|share| KlSubsample::apply(&trained, &mut sequences, share, train.seed));
+        let subsample = match train.algorithm.kl_subsample {
+            Some(share) if loss.kl.in_loss() => Some(KlSubsample::apply(
+                &trained,
+                &mut sequences,
+                share,
+                train.seed,
+            )),
+            _ => None,
+        };
 
         // Without a reference adapter, the trainer runs the base model itself.
         if let Some(reference) = &reference

@@ -78,11 +78,8 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
 
 fn check_kl_subsample(config: &RunConfig, reader: &mut ConfigReader) {
     let algorithm = &config.algorithm;
-    if algorithm.kl_subsample.is_some()
-        && (algorithm.kl_beta == 0.0 || algorithm.kl_in != crate::KlIn::Loss)
-    {
-        let message = "needs a KL term in the loss; remove it, or set algorithm.kl_beta above 0 \
-                       with algorithm.kl_in = \"loss\"";
+    if algorithm.kl_subsample.is_some() && algorithm.kl_in != crate::KlIn::Loss {
+        let message = "needs a KL term in the loss; remove it, or set algorithm.kl_in = \"loss\"";
         reader.error_at("algorithm.kl_subsample", message);
     }
 }

@@ -58,10 +58,10 @@ fn subsampling_needs_a_kl_term_in_the_loss() {
     let warning = |overrides: &[&str]| parse(SMALL, overrides).unwrap().kl_penalty_warning();
     assert_eq!(warning(&[share, beta]), None);
     assert!(warning(&[share, beta, "algorithm.entropy_bonus=1"]).is_some());
-    for overrides in [&[share][..], &[share, beta, "algorithm.kl_in=reward"]] {
-        let problems = parse(SMALL, overrides).unwrap_err();
-        assert!(problems[0].contains("needs a KL term"), "{problems:?}");
-    }
+    assert!(warning(&[share]).unwrap().contains("no effect"));
+
+    let problems = parse(SMALL, &[share, beta, "algorithm.kl_in=reward"]).unwrap_err();
+    assert!(problems[0].contains("needs a KL term"), "{problems:?}");
 }
 
 #[test]

@@ -19,6 +19,11 @@ impl RunConfig {
             );
         }
 
+        // This is no error, so that a sweep or a fork can turn the penalty off.
+        if algorithm.kl_subsample.is_some() && algorithm.kl_beta == 0.0 {
+            return Some("algorithm.kl_subsample has no effect, because algorithm.kl_beta is 0");
+        }
+
         let has_token_advantages = algorithm.entropy_bonus > 0.0 || self.has_teacher();
         if algorithm.kl_subsample.is_some() && has_token_advantages {
             return Some(
