@@ -224,17 +224,16 @@ impl LearnerRun {
         PassShape::at_most(self.model.pass_tokens().max(longest), longest)
     }
 
-    /// Returns the memory estimate for the largest micro-batch, and the memory limit for a step.
-    fn step_memory(&self) -> (StepMemory, Option<usize>) {
+    /// Returns the memory estimate for a micro-batch of this shape, and the memory limit for a step.
+    fn step_memory(&self, shape: &PassShape) -> (StepMemory, Option<usize>) {
         let train = &self.model.settings.train;
-        let shape = self.largest_pass();
         let decoder = &self.model.decoder;
-        let memory = estimate_step(decoder, self.trainer.adapter(), &train.loss, &shape, 1);
+        let memory = estimate_step(decoder, self.trainer.adapter(), &train.loss, shape, 1);
         (memory, step_limit(decoder, train.memory))
     }
 
     fn log_memory(&self) {
-        let (memory, limit) = self.step_memory();
+        let (memory, limit) = self.step_memory(&self.largest_pass());
         let layers_kept = memory.layers_kept(limit);
         info!(
             pass_tokens = self.model.pass_tokens(),

@@ -17,6 +17,10 @@ use tokio::{task::JoinError, time::Instant};
 
 use crate::check::RunPlan;
 
+/// A colocated worker times its probe at least once in this many adapters, so that the scheduler
+/// doesn't rely for long on one measurement that was disturbed.
+const MAX_PROBE_INTERVAL: u64 = 16;
+
 /// Prepares a run's adapters for sampling. The loader may be used on any thread while the engine
 /// samples.
 #[derive(Clone, Debug)]
@@ -105,7 +109,7 @@ impl AdapterLoader {
     }
 
     /// Takes over the adapter of a learner in this process, with its log-probs for the probe. The
-    /// worker still computes the probe at doubling intervals, in order to time it.
+    /// worker still computes the probe now and then, in order to time it.
     pub(crate) fn adopt(
         &self,
         version: PolicyVersion,
@@ -116,7 +120,9 @@ impl AdapterLoader {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         timing.adopted += 1;
-        if !timing.adopted.is_power_of_two() && shared.probe[..] == self.plan.probe[..] {
+        let is_due =
+            timing.adopted.is_power_of_two() || timing.adopted.is_multiple_of(MAX_PROBE_INTERVAL);
+        if !is_due && shared.probe[..] == self.plan.probe[..] {
             return ReadyAdapter::new(
                 version,
                 shared.adapter,

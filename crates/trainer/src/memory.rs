@@ -7,7 +7,7 @@ use tina_model::{
     SavePolicy, StepMemory, gpu_gradient_bytes, gpu_micro_batch_tokens, reduction_depth,
 };
 
-use crate::loss::Loss;
+use crate::{loss::Loss, micro_batch::MAX_PREFIX_MULTIPLE};
 
 /// The overhead of the process in bytes: its code, its threads and memory that the allocator
 /// retains.
@@ -51,6 +51,14 @@ pub fn estimate_step(
         overhead,
         base: loss.kl.in_loss(),
     }
+}
+
+/// Returns the most rows that a micro-batch can have. It exceeds the token budget if one sequence
+/// does, or if splitting it would repeat a long prompt.
+pub fn max_pass_rows(budget: usize, longest_sequence: usize, longest_prompt: usize) -> usize {
+    budget
+        .max(longest_sequence)
+        .max(MAX_PREFIX_MULTIPLE * longest_prompt)
 }
 
 /// Returns the default memory limit on a CPU: the model's weights plus half of the available

@@ -28,7 +28,7 @@ pub(crate) struct GroupSlice {
 /// A micro-batch may exceed the token budget until its length reaches this multiple of its shared
 /// prefix's length. Splitting it would recompute the prefix, which can be long, such as a list of
 /// tool definitions.
-const MAX_PREFIX_MULTIPLE: usize = 4;
+pub(crate) const MAX_PREFIX_MULTIPLE: usize = 4;
 
 /// The layout of one forward and backward pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

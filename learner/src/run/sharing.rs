@@ -2,6 +2,7 @@
 //! worker keeps its activations for training.
 
 use tina_model::{PassShape, SharedAdapter};
+use tina_trainer::memory::max_pass_rows;
 
 use super::LearnerRun;
 use crate::teacher::Teacher;
@@ -39,14 +40,16 @@ impl LearnerRun {
     }
 
     /// Returns the bytes that the worker may keep. Training can't reuse activations with dropout or
-    /// off-policy sampling, so then it keeps none.
+    /// off-policy sampling, so then it keeps none. Nor does it with several ranks, because a step
+    /// would still wait for those that have no activations.
     fn room_for_activations(&self) -> usize {
         let train = &self.model.settings.train;
-        if train.algorithm.max_staleness > 0 || train.lora.dropout > 0.0 {
+        if train.algorithm.max_staleness > 0 || train.lora.dropout > 0.0 || train.learner.ranks > 1
+        {
             return 0;
         }
 
-        let (memory, limit) = self.step_memory();
+        let (memory, limit) = self.step_memory(&self.largest_packed_pass());
         let spare = limit
             .unwrap_or(0)
             .saturating_sub(memory.peak(usize::MAX) + self.frozen_bytes());
@@ -56,6 +59,16 @@ impl LearnerRun {
         let token = decoder.pass_memory(&PassShape::at_most(1, 1), Some(&train.lora));
         let token_bytes = token.activations(token.layers) + F32 * decoder.config().vocab_size;
         useful_room(room, token_bytes, train.step_tokens())
+    }
+
+    /// Unlike the plan that the learner logs, this counts micro-batches that share a long prompt.
+    /// They take what they need without regard to the worker's activations.
+    fn largest_packed_pass(&self) -> PassShape {
+        let settings = &self.model.settings;
+        let longest = settings.max_sequence_tokens;
+        let prompt = longest.saturating_sub(settings.train.max_completion_tokens);
+        let rows = max_pass_rows(self.model.pass_tokens(), longest, prompt);
+        PassShape::at_most(rows, longest)
     }
 
     /// Estimates the memory of the reference adapter and the teacher, which a step's plan leaves out.

@@ -158,8 +158,8 @@ struct FreeLayers {
 impl ActivationPool {
     /// Prepares the pool for a pass that saves `count` layers of `need` bytes each. Pooled buffers
     /// are freed until the pool and the pass together take no more memory than the largest pass so
-    /// far.
-    pub(crate) fn prepare(&self, count: usize, need: usize) {
+    /// far. Returns the bytes that the pass has yet to allocate.
+    pub(crate) fn prepare(&self, count: usize, need: usize) -> usize {
         let mut store = lock(&self.0);
         store.limit = store.limit.max(count * need);
         // [`Self::take`] pops from the end, so the largest buffers are reused first.
@@ -179,6 +179,9 @@ impl ActivationPool {
             let last = store.free.len() - 1;
             store.free.remove(if taken > 0 { 0 } else { last });
         }
+
+        let pooled: usize = store.free.iter().map(Activations::bytes).sum();
+        (count * need).saturating_sub(pooled)
     }
 
     /// Takes buffers for one layer from the pool, or creates empty ones.

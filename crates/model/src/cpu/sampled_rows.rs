@@ -18,6 +18,7 @@ use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
     decoder::SamplingPass,
     kernels::thread_pool,
+    memory::cpu_available,
     packed_rows::PackedRows,
 };
 use tina_model_files::lora::LoraModule;
@@ -25,6 +26,9 @@ use tina_model_files::lora::LoraModule;
 const RECORDS_PER_SLAB: usize = 64;
 /// Each task of the thread pool reads this many records.
 const ROWS_PER_TASK: usize = 16;
+/// A training pass wants this multiple of its new activations to be available, because its logits,
+/// its gradients and other runs on the machine need memory at the same time.
+const TRAINING_HEADROOM: usize = 2;
 
 /// Lists the buffers of a layer that a record has, in the order of [`stored_widths`].
 pub(super) fn stored_buffers(a: &mut Activations) -> Vec<&mut Vec<f32>> {
@@ -126,6 +130,20 @@ impl CpuModel {
             slabs,
             records: Mutex::default(),
         }));
+    }
+
+    /// Frees all records if the machine is too short of memory for a pass that allocates `new_bytes` of
+    /// activations. Records only save time, whereas training fails without its memory.
+    pub(crate) fn make_room_for_training(&self, new_bytes: usize) {
+        let mut current = lock(&self.sampled);
+        if current.is_none() || new_bytes == 0 {
+            return;
+        }
+
+        let needed = new_bytes.saturating_mul(TRAINING_HEADROOM);
+        if cpu_available().is_some_and(|available| available < needed) {
+            *current = None;
+        }
     }
 
     fn sampled_rows_of(&self, adapter: &Adapter) -> Option<Arc<SampledRows>> {

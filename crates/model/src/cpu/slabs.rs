@@ -38,8 +38,12 @@ pub(super) struct Slabs {
 }
 
 impl Slabs {
-    /// Frees all allocations, and sets the sizes. The memory is kept if they haven't changed.
+    /// Frees all allocations, and sets the sizes. If they haven't changed, it keeps up to twice the
+    /// memory that was in use, so that one large evaluation doesn't hold memory for the whole run.
     pub(super) fn reset(&mut self, slab_floats: usize, max_floats: usize) {
+        let used_slabs = self.free.0 + 1;
+        self.slabs.truncate(2 * used_slabs);
+
         if (slab_floats, max_floats) != (self.slab_floats, self.max_floats) {
             self.slabs.clear();
             self.reserve_bytes =
@@ -130,6 +134,20 @@ mod tests {
         slabs.reserve_bytes = usize::MAX;
         assert!(slabs.allocate(4).is_some());
         assert_eq!(slabs.allocate(4).is_none(), cpu_available().is_some());
+    }
+
+    #[test]
+    fn memory_that_a_small_step_leaves_unused_is_returned() {
+        let mut slabs = Slabs::default();
+        slabs.reset(10, 100);
+        while slabs.allocate(10).is_some() {}
+        slabs.reset(10, 100);
+        assert_eq!(slabs.slabs.len(), 10);
+
+        slabs.allocate(10).unwrap();
+        slabs.allocate(10).unwrap();
+        slabs.reset(10, 100);
+        assert_eq!(slabs.slabs.len(), 4);
     }
 
     #[test]

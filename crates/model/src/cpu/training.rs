@@ -162,7 +162,8 @@ impl CpuModel {
         let mut first_saved_layer = self.layers.len();
         if let Some(LayersToSave { layers, bytes }) = keep {
             first_saved_layer = first_saved_layer.saturating_sub(layers);
-            self.pool.prepare(layers, bytes);
+            let new_bytes = self.pool.prepare(layers, bytes);
+            self.make_room_for_training(new_bytes);
         }
 
         let found = match saved.dropout {

@@ -325,6 +325,26 @@ fn reuse_changes_no_bit_with_any_budget_or_with_the_memory_of_an_earlier_adapter
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: reads /proc")]
+fn sampled_rows_are_freed_only_if_training_needs_their_memory() {
+    let config = config("llama");
+    let weights = MapWeights::random(&config, 9).unwrap();
+    let decoder = load(&config, &weights, Dtype::Bf16);
+    let model = (&*decoder.backend as &dyn Any)
+        .downcast_ref::<CpuModel>()
+        .unwrap();
+    let adapter = Adapter::random(3, &config, 1).unwrap();
+    share(&decoder, &adapter, 1 << 20);
+    sample_all_rows(&decoder, &adapter);
+    let (rows, _, _) = rows();
+
+    model.make_room_for_training(1);
+    assert!(model.find_rows(&rows, Some(&adapter)).is_some());
+    model.make_room_for_training(usize::MAX);
+    assert!(model.find_rows(&rows, Some(&adapter)).is_none());
+}
+
+#[test]
 fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
     for model_type in [
         "llama",
