@@ -5,18 +5,14 @@ MBPP has no harness of its own. Like other evaluations, this runs its assertions
 
 import json
 import re
-import sqlite3
 import subprocess
-from contextlib import closing
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-import mbpp
 from experiments import EXAMPLES, Experiment, read_jsonl
 from tables import Table
 
-DATASETS = (mbpp.DATASET, "sanitized-mbpp.json", "HumanEval.jsonl")
+DATASETS = ("sanitized-mbpp.json", "HumanEval.jsonl")
 HARNESS = """
 import json, sys
 from human_eval.execution import check_correctness
@@ -61,25 +57,6 @@ def harness_results(experiment: Experiment, cases: list[Case]) -> list[str]:
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-def journaled_cases(journal: Path, rows: list[dict[str, Any]]) -> list[Case]:
-    """Returns the completions of a journal that belong to these rows."""
-    by_id = {str(row["task_id"]): row for row in rows}
-    with closing(sqlite3.connect(f"file:{journal}?mode=ro", uri=True)) as database:
-        found = database.execute("SELECT problem, completions.text FROM completions JOIN prompts USING (group_id)")
-        named = [(problem.removeprefix("human_eval/").rpartition(":")[2], text) for problem, text in found]
-    return [Case(by_id[name], text) for name, text in named if name in by_id]
-
-
-def sample_human_eval(experiment: Experiment, rows: list[dict[str, Any]]) -> list[Case]:
-    suite, out = experiment.folder / "human_eval.jsonl", experiment.folder / "human_eval"
-    lines = [
-        json.dumps({**row, "id": row["task_id"], "text": row["prompt"], "test_list": [row["test"]]}) for row in rows
-    ]
-    suite.write_text("\n".join(lines), "utf-8")
-    experiment.evaluate(mbpp.RUN, ["base"], ["--suite", str(suite), "--temperature", "0.8", "--out", str(out)])
-    return journaled_cases(out / "run.db", rows)
-
-
 def table_row(experiment: Experiment, name: str, cases: list[Case]) -> list[str]:
     """Also prints each disagreement, so that it can be read."""
     scores, results = tina_scores(experiment, cases), harness_results(experiment, cases)
@@ -97,17 +74,10 @@ def table_row(experiment: Experiment, name: str, cases: list[Case]) -> list[str]
 def measure(experiment: Experiment) -> Table:
     sanitized = json.loads((experiment.data / "sanitized-mbpp.json").read_bytes())
     human_eval = read_jsonl(experiment.data / "HumanEval.jsonl")
-    # The completions come from the run of the table `mbpp`.
-    training = Experiment(**{**vars(experiment), "folder": experiment.folder.with_name("mbpp")})
-    training.folder.mkdir(exist_ok=True)
-    mbpp.train(training)
-    journal = training.folder / "runs" / mbpp.RUN / "run.db"
     sets = {
         "HumanEval's reference solutions": [Case(row, row["canonical_solution"]) for row in human_eval],
         "Sanitized MBPP's reference solutions": [Case(row, f"```python\n{row['code']}\n```") for row in sanitized],
         "Empty solutions for both": [Case(row, "```python\npass\n```") for row in human_eval + sanitized],
-        "Sampled for HumanEval": sample_human_eval(training, human_eval),
-        "Sampled for MBPP during training": journaled_cases(journal, read_jsonl(training.folder / "train.jsonl")),
     }
     rows = [table_row(experiment, name, cases) for name, cases in sets.items()]
     head = ["Completions", "Count", "Pass in both", "Only in Tina", "Only in the harness"]
