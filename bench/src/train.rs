@@ -46,6 +46,7 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
         source: config.model.source.parse()?,
         dtype: config.model.dtype,
         max_sequence_tokens: training.prompt + training.completion,
+        max_prompt_tokens: training.prompt,
         train: TrainSettings::new(config, model.probe()),
         loaded_with: Default::default(),
     };

@@ -74,6 +74,8 @@ pub struct Settings {
     pub dtype: Dtype,
     /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
+    /// No prompt that is trained on is longer than this.
+    pub max_prompt_tokens: usize,
     pub train: TrainSettings,
     /// The part of the run specification that the model was loaded with. If any config key in it
     /// changes, the learner must reload the model.
@@ -108,6 +110,9 @@ impl Settings {
             ..spec.clone()
         };
 
+        let max_prompt_tokens = spec
+            .max_sequence_tokens
+            .saturating_sub(config.max_completion_tokens());
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
             teacher.policy_prefix = spec.policy_beginning.clone();
@@ -119,6 +124,7 @@ impl Settings {
             source,
             dtype,
             max_sequence_tokens: spec.max_sequence_tokens as usize,
+            max_prompt_tokens: max_prompt_tokens as usize,
             train,
             loaded_with,
         })

@@ -66,8 +66,11 @@ impl LearnerRun {
     fn largest_packed_pass(&self) -> PassShape {
         let settings = &self.model.settings;
         let longest = settings.max_sequence_tokens;
-        let prompt = longest.saturating_sub(settings.train.max_completion_tokens);
-        let rows = max_pass_rows(self.model.pass_tokens(), longest, prompt);
+        let rows = max_pass_rows(
+            self.model.pass_tokens(),
+            longest,
+            settings.max_prompt_tokens,
+        );
         PassShape::at_most(rows, longest)
     }
 
