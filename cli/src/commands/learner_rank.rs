@@ -25,7 +25,7 @@ pub(crate) struct Args {
     /// Address where the learner listens for ranks, e.g. http://10.0.0.1:7462
     #[arg(long, value_name = "URL", required_unless_present = "run")]
     learner: Option<String>,
-    /// Folder of the run, or its name under runs/, instead of --learner: the address of a learner on this machine is read from there
+    /// Folder of the run, or its name under runs/ once it has started, instead of --learner: the address of a learner on this machine is read from there
     #[arg(long, value_name = "DIR", conflicts_with = "learner")]
     run: Option<PathBuf>,
     /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, the same kind as the learner's

@@ -134,9 +134,10 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
             println!("--stop-after {step}: --resume without it trains all {planned} steps.");
         }
         if summary.eval_examples > 0 {
-            let measure = run_measure(summary);
-            print_results(summary, config, measure);
-            print_caveats(summary, measure);
+            print_results(summary, config, run_measure(summary));
+            for caveat in &summary.caveats {
+                println!("{caveat}");
+            }
         }
         if let Some(loss) = summary.held_out_loss {
             println!("Held-out loss: {loss:.3}");
@@ -159,16 +160,24 @@ fn print_next_commands(summary: &RunSummary, config: &RunConfig) {
     let adapter = shell::short_path(adapter).display().to_string();
     let folder = shell::short_path(&summary.run_dir).display().to_string();
     let run = shell::argument(&folder);
+    println!("The adapter, in PEFT's format: {adapter}");
+
     // The commands have different defaults, so users would otherwise try one adapter and export another.
-    let model = match summary.earlier_best {
-        Some(_) => shell::argument(&format!("{folder}@{}", AdapterName::Best)),
-        None => run.clone(),
-    };
+    let mut model = run.clone();
+    if let Some(best) = &summary.earlier_best {
+        model = shell::argument(&format!("{folder}@{}", AdapterName::Best));
+        println!(
+            "That is the last adapter. The commands below use the best, which is that of step {}: {}. \
+             That figure is optimistic, because it selected the adapter.",
+            best.step,
+            words::result(best, run_measure(summary))
+        );
+    }
+
     // Every model can be exported to a folder, but not every tokenizer fits a GGUF file.
     let merged = shell::argument(&format!("{}-merged", config.run.name));
     println!(
-        "The adapter, in PEFT's format: {adapter}\n\
-         View the run in a browser:\n  {tina} show {run}\n\
+        "View the run in a browser:\n  {tina} show {run}\n\
          Chat with the trained model:\n  {tina} sample {model} \"{question}\"\n\
          Serve it, for a browser and via the OpenAI API:\n  {tina} serve {model}\n\
          Export it for transformers and vLLM (or to a .gguf file, for llama.cpp and Ollama):\n  {tina} export {model} --out {merged}"
@@ -197,20 +206,6 @@ fn run_measure(summary: &RunSummary) -> Measure {
     match journal.ok().flatten().map(|journal| journal.evals()) {
         Some(Ok(evals)) => Measure::for_run(&evals),
         _ => Measure::default(),
-    }
-}
-
-fn print_caveats(summary: &RunSummary, measure: Measure) {
-    for caveat in &summary.caveats {
-        println!("{caveat}");
-    }
-    if let Some(best) = &summary.earlier_best {
-        let result = words::result(best, measure);
-        println!(
-            "The commands below use the best adapter, which is that of step {}: {result}. \
-             That figure is optimistic, because it selected the adapter.",
-            best.step
-        );
     }
 }
 

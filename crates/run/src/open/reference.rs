@@ -90,8 +90,22 @@ pub fn describe_adapter_path(path: &Path) -> Option<String> {
         return None;
     }
 
-    let step = find_adapter(&name.to_string(), run_dir).ok()?.step?;
-    Some(describe_step(run_dir, name, step, None))
+    let adapter = find_adapter(&name.to_string(), run_dir).ok()?;
+    Some(describe_adapter(run_dir, name, &adapter, None))
+}
+
+/// An adapter of `tina improve` has no step, so its folder is named instead.
+fn describe_adapter(
+    run_dir: &Path,
+    name: AdapterName,
+    adapter: &RunAdapter,
+    steps_done: Option<u64>,
+) -> String {
+    if let Some(step) = adapter.step {
+        return describe_step(run_dir, name, step, steps_done);
+    }
+    let folder = adapter.folder.file_name().unwrap_or_default();
+    describe(run_dir, name, &folder.to_string_lossy())
 }
 
 fn describe(run_dir: &Path, name: AdapterName, meaning: &str) -> String {
@@ -128,16 +142,11 @@ impl Run {
         let (Ok(name), true) = (name.parse(), adapter.is_own) else {
             return Ok(adapter);
         };
-        if let Some(step) = adapter.step {
-            let steps_done = self
-                .journal()
-                .map(|journal| journal.steps_done())
-                .transpose()?;
-            announce(describe_step(&self.folder, name, step, steps_done));
-        } else {
-            let folder = adapter.folder.file_name().unwrap_or_default();
-            announce(describe(&self.folder, name, &folder.to_string_lossy()));
-        }
+        let steps_done = self
+            .journal()
+            .map(|journal| journal.steps_done())
+            .transpose()?;
+        announce(describe_adapter(&self.folder, name, &adapter, steps_done));
         Ok(adapter)
     }
 }
