@@ -290,7 +290,9 @@ fn a_subsampled_kl_term_is_the_same_with_two_ranks_and_in_a_replay() {
             .any(|step| step.completions_trained < 16 && step.kl > 0.0)
     );
 
-    train(&bench, "b", "--from a@4 --set learner.ranks=2");
+    // The options are repeated, because `train` would give the fork its own batch size.
+    let fork = format!("{options} --from a@4 --set learner.ranks=2");
+    train(&bench, "b", &fork);
     assert_eq!(digests(&bench, "b"), digests(&bench, "a"));
 }
 
