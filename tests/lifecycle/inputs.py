@@ -5,7 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-subprocess.run([sys.executable, Path(__file__).resolve().parents[2] / ".ci/tiny", "."], check=True)
+# A sequence may draw a quantized dtype, which needs widths that are multiples of 32.
+subprocess.run([sys.executable, Path(__file__).resolve().parents[2] / ".ci/tiny", ".", "64"], check=True)
 Path("other.jsonl").write_text(Path("problems.jsonl").read_text().replace("say", "write"))
 
 # Constrained decoding and GGUF need a byte-level tokenizer.

@@ -45,6 +45,11 @@ class Attempt:
     def is_saved(self) -> bool:
         return self.exit_status in (0, 3) and self.after.step > self.inherited_steps
 
+    def has_dropped(self, key: str) -> bool:
+        """Whether the run has left out this key, and has said so."""
+        texts = [self.output, *self.after.status["warnings"]]
+        return self.after.settings.get(key) is None and any(f"{key} has no effect" in text for text in texts)
+
 
 def differences(one: Settings, other: Settings) -> list[str]:
     keys = (one.keys() | other.keys()) - {"run.name", "run.dir"}
@@ -145,14 +150,13 @@ def scores_are_the_current_rewards(attempt: Attempt) -> Iterator[str]:
 
 def choices_are_recorded(attempt: Attempt) -> Iterator[str]:
     settings = attempt.after.settings
-    warnings = attempt.after.status["warnings"]
     for key, value in flattened(attempt.choices).items():
         recorded = settings.get(key)
         is_same_path = isinstance(recorded, str) and recorded.endswith("/" + str(value).removeprefix("./"))
         if value in (UNSET, recorded) or is_same_path or is_adjusted(key, attempt.choices):
             continue
         # A choice may be dropped, but not silently.
-        if recorded is None and any(f"{key} has no effect" in text for text in [attempt.output, *warnings]):
+        if attempt.has_dropped(key):
             continue
         yield f"{key}: {value} became {recorded}"
 

@@ -270,6 +270,8 @@ class Sequence:
         for invariant in INVARIANTS:
             for violation in invariant(attempt):
                 self.report(invariant.__name__, violation)
+        # A choice that was dropped with a warning isn't stored, so later runs have nothing to inherit.
+        self.run.choices = {key: value for key, value in self.run.choices.items() if not attempt.has_dropped(key)}
         if sources:
             self.compare_with_new_run(attempt.inherited_steps)
         self.counts.update({"resumes": int(is_resume), "forks": len(sources), "steps": len(attempt.records)})
