@@ -234,10 +234,23 @@ fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     for t in 0..tiles {
         let (from, to) = (t * rows / tiles, (t + 1) * rows / tiles);
         by_rows!(to - from, M, |R| match call.pages.dtype() {
-            KvDtype::F32 => tile_rows::<V, f32, R, P, C>(call, task, from, scratch),
-            KvDtype::F16 => tile_rows::<V, f16, R, P, C>(call, task, from, scratch),
+            KvDtype::F32 => outlined_tile::<V, f32, R, P, C>(call, task, from, scratch),
+            KvDtype::F16 => outlined_tile::<V, f16, R, P, C>(call, task, from, scratch),
         });
     }
+}
+
+#[inline(always)]
+fn outlined_tile<V: Lanes, T: KvElement, const R: usize, const P: usize, const C: usize>(
+    call: &ForwardContext<'_>,
+    task: &Task,
+    from: usize,
+    scratch: &mut [f32],
+) {
+    V::outline(
+        #[inline(always)]
+        || tile_rows::<V, T, R, P, C>(call, task, from, scratch),
+    );
 }
 
 dispatch_simd! {

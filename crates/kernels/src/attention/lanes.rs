@@ -10,8 +10,12 @@ pub(crate) use crate::math::LANES;
 /// A SIMD vector of sixteen floats.
 ///
 /// The operations may be called only on a processor that has their instructions. This holds inside
-/// the functions that [`dispatch_simd`] generates, into which they are all inlined.
+/// the functions that [`dispatch_simd`] and [`Lanes::outline`] generate, into which they are all inlined.
 pub(crate) trait Lanes: Copy {
+    /// Runs `body` in a function of its own that may use this type's instructions. LLVM's compile time
+    /// grows much faster than a function's size, so a kernel with many variants gives each one a
+    /// function. `body` must be `#[inline(always)]`, or it is compiled without those instructions.
+    fn outline(body: impl FnOnce());
     /// Broadcasts `x` to every lane.
     fn splat(x: f32) -> Self;
     /// # Safety
@@ -162,6 +166,10 @@ impl Portable {
 }
 
 impl Lanes for Portable {
+    #[inline(never)]
+    fn outline(body: impl FnOnce()) {
+        body();
+    }
     #[cfg(target_arch = "aarch64")]
     #[inline(always)]
     unsafe fn load_f16(at: *const f16) -> Self {
@@ -263,6 +271,16 @@ mod x86 {
     pub(crate) struct Avx512(pub(crate) __m512);
 
     impl Lanes for Avx512 {
+        #[inline(always)]
+        fn outline(body: impl FnOnce()) {
+            #[inline(never)]
+            #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
+            fn call(body: impl FnOnce()) {
+                body();
+            }
+            // SAFETY: the operations of `Lanes` are called only on a processor that has these features.
+            unsafe { call(body) }
+        }
         #[inline(always)]
         fn splat(x: f32) -> Self {
             Self(unsafe { _mm512_set1_ps(x) })
@@ -397,6 +415,16 @@ mod x86 {
     pub(crate) struct Avx2(pub(crate) __m256, pub(crate) __m256);
 
     impl Lanes for Avx2 {
+        #[inline(always)]
+        fn outline(body: impl FnOnce()) {
+            #[inline(never)]
+            #[target_feature(enable = "avx2,fma,f16c")]
+            fn call(body: impl FnOnce()) {
+                body();
+            }
+            // SAFETY: the operations of `Lanes` are called only on a processor that has these features.
+            unsafe { call(body) }
+        }
         #[inline(always)]
         unsafe fn load_f16(at: *const f16) -> Self {
             let f = |at: *const f16| unsafe { _mm256_cvtph_ps(_mm_loadu_si128(at.cast())) };

@@ -200,7 +200,7 @@ macro_rules! by_rows {
     // To save compile time, a row count is compiled only if the maximum tile height `$m` allows it.
     ($rows:expr, $m:ident, $r:ident, $call:expr; $($n:literal from $least:literal),+) => {
         match $rows {
-            $($n if $m >= $least => {
+            $($n if const { $m >= $least } => {
                 const $r: usize = $n;
                 $call
             })+
