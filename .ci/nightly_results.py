@@ -25,7 +25,12 @@ def read_table() -> dict[str, Row]:
 
 
 def record(row: Row) -> None:
-    rows = read_table() | {row.part: row}
+    rows = read_table()
+    # A part that failed early says nothing about how long it takes to pass.
+    if row.result != "passed" and row.part in rows:
+        row = row._replace(seconds=max(row.seconds, rows[row.part].seconds))
+    rows[row.part] = row
+
     with TABLE.open("w", newline="") as file:
         csv.writer(file, lineterminator="\n").writerows([Row._fields, *sorted(rows.values())])
 

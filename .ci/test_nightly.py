@@ -51,6 +51,16 @@ def test_the_oldest_parts_that_fit_run_and_are_recorded(folder):
     assert set(rows) == set(PARTS)
 
 
+def test_a_quick_failure_keeps_the_longer_duration(folder):
+    (folder / "nightly-results.csv").write_text(
+        "part,commit,result,seconds,ended\nclients,old,passed,900,2020-01-01\ndocs,old,passed,900,2020-01-01\n"
+    )
+    nightly(folder, "clients", "docs")
+    rows = table(folder)
+    assert (rows["clients"]["result"], rows["clients"]["seconds"]) == ("FAILED", "900")
+    assert int(rows["docs"]["seconds"]) < 900
+
+
 def test_a_result_with_uncommitted_changes_says_so(folder):
     (folder / "clients").write_text("#!/bin/sh\n")
     assert nightly(folder, "clients").returncode == 0
