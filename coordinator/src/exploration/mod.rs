@@ -29,6 +29,8 @@ pub(crate) struct Exploration {
 
 #[derive(Debug)]
 struct FinishedStep {
+    /// A fork may have another batch size than its parent's steps.
+    groups: usize,
     successes: Vec<Success>,
     scores: ScoresByReward,
 }
@@ -57,7 +59,8 @@ impl Exploration {
         let successes = self.recent.values().flat_map(|step| &step.successes);
         let buffer = Vec::from_iter(successes.map(|one| (one, one.lead(&present, &seen))));
         let points = self_imitation::random_points(config.run.seed, step).take(batch.len());
-        record.imitated = self_imitation::draw(&buffer, self.recent.len() * batch.len(), points);
+        let groups_seen = self.recent.values().map(|step| step.groups).sum();
+        record.imitated = self_imitation::draw(&buffer, groups_seen, points);
     }
 
     /// Remembers a finished step, and forgets the one that is no longer recent.
@@ -78,8 +81,12 @@ impl Exploration {
                 successes.extend(Success::find(config, recorded, group));
             }
         }
-        let scores = scores::of_batch(config, batch);
-        self.recent.insert(step, FinishedStep { successes, scores });
+        let finished = FinishedStep {
+            groups: batch.len(),
+            successes,
+            scores: scores::of_batch(config, batch),
+        };
+        self.recent.insert(step, finished);
 
         let expired = step.saturating_sub(window_steps(config));
         self.recent.retain(|step, _| *step > expired);

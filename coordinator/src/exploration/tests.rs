@@ -137,6 +137,22 @@ fn a_small_buffer_gets_proportionally_fewer_draws() {
 }
 
 #[test]
+fn a_fork_with_a_larger_batch_draws_as_often_per_group() {
+    let (config, mut exploration) = (config(), Exploration::default());
+    for step in 1..=64 {
+        let batch = [group("r", RARE, 0.0)];
+        let record = record(&exploration, &config, step, &batch);
+        exploration.add_step(&config, step, &record, &batch);
+    }
+
+    let batch = vec![group("r", [0.0; 4], 0.0); 100];
+    assert_eq!(
+        record(&exploration, &config, 65, &batch).imitated.len(),
+        100
+    );
+}
+
+#[test]
 fn successes_that_do_not_recur_fade_and_expire() {
     let mut earlier = vec![RARE; 32];
     earlier.resize(12 * 32, [0.0; 4]);
