@@ -21,6 +21,9 @@ ASDIV_PROMPT = (
     "Q: 4 bags hold 3 pens each. How many pens?\nA: 4 * 3 = 12\nQ: {question}\nA:"
 )
 TEST_EXAMPLES = 200
+# These name the folder with the letters' whole splits, and the SFT run that the letters start from.
+LETTERS_DATA = "letters-whole"
+LETTERS_START = "letters-start"
 Row = dict[str, Any]
 Settings = dict[str, object]
 
@@ -59,15 +62,15 @@ def prepare_countdown(_: Experiment, folder: Path) -> Settings:
 
 def prepare_letters(experiment: Experiment, folder: Path) -> Settings:
     """All runs start from the same SFT adapter."""
-    whole = folder.with_name("letters-whole")
+    whole = folder.with_name(LETTERS_DATA)
     make_data("count_letters", whole)
     write_splits(folder, read_jsonl(whole / "test.jsonl")[:TEST_EXAMPLES] + read_jsonl(whole / "train.jsonl"))
 
     settings: Settings = {"model.dtype": "auto"}
     data: Settings = {"data.source": folder / "train.jsonl", "data.held_out_source": whole / "validation.jsonl"}
-    experiment.train("count_letters/sft.toml", "letters-start", settings | data | {"eval.after": "false"})
+    experiment.train("count_letters/sft.toml", LETTERS_START, settings | data | {"eval.after": "false"})
     return settings | {
-        "lora.init_from": experiment.adapter("letters-start"),
+        "lora.init_from": experiment.adapter(LETTERS_START),
         "sft.steps": 0,
         "learner.beta2": 0.999,
     }
@@ -108,9 +111,12 @@ def correct_constants(row: Row) -> list[str]:
 
 
 WORKED: Settings = {"sft.solution_field": "solution"}
+LETTERS = Task(
+    "letters", "count_letters/sft.toml", 60, prepare_letters, seeds=(1, 2, 3), max_plain_seeds=1, default_lr=5e-5
+)
 TASKS = [
     Task("countdown", "countdown/train.toml", 240, prepare_countdown, seeds=(1, 2, 3)),
-    Task("letters", "count_letters/sft.toml", 60, prepare_letters, seeds=(1, 2, 3), max_plain_seeds=1, default_lr=5e-5),
+    LETTERS,
     Task(
         "asdiv",
         "countdown/train.toml",

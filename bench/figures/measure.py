@@ -28,6 +28,7 @@ import gym_tasks
 import kl_subsample
 import layouts
 import learning
+import letters_longer
 import long_sums
 import long_sums_controls
 import mbpp
@@ -98,6 +99,7 @@ TABLES = {
     "code_reward": Benchmark(code_reward.measure, code_reward.DATASETS),
     "learning_untuned": Benchmark(learning.measure_untuned),
     "learning": Benchmark(learning.measure, (ASDIV,)),
+    "letters_longer": Benchmark(letters_longer.measure),
     "ranks": Benchmark(ablations.measure_ranks, (ASDIV,)),
     "ablations": Benchmark(ablations.measure, (ASDIV,)),
     "gsm8k": Benchmark(gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
