@@ -5,6 +5,7 @@
 
 use half::{f16, slice::HalfFloatSliceExt as _};
 
+use crate::bf16;
 pub(crate) use crate::math::LANES;
 
 /// A SIMD vector of sixteen floats.
@@ -49,6 +50,20 @@ pub(crate) trait Lanes: Copy {
     fn zero_below(self, of: Self, floor: f32) -> Self;
     /// Keeps the first `n` lanes of `self`, and sets the remaining lanes to `other`.
     fn first(self, n: usize, other: f32) -> Self;
+    /// Rounds each lane as [`crate::bf16::round`] does, and keeps it as an f32.
+    #[inline(always)]
+    fn round_to_bf16(self) -> Self {
+        let lanes = self.array().map(|x| bf16::widen(bf16::round(x)));
+        // SAFETY: the array holds sixteen floats.
+        unsafe { Self::load(lanes.as_ptr()) }
+    }
+    /// Joins the lanes of two results of [`Lanes::round_to_bf16`] into pairs of bf16. The value of
+    /// `self` is in the lower half of each word.
+    #[inline(always)]
+    fn bf16_pairs(self, second: Self) -> [u32; LANES] {
+        let (first, second) = (self.array(), second.array());
+        std::array::from_fn(|lane| first[lane].to_bits() >> 16 | second[lane].to_bits())
+    }
     /// Transposes 16 rows of 16 floats: `to[16 * d + j] = rows[j][d]`.
     ///
     /// # Safety
@@ -339,6 +354,28 @@ mod x86 {
         fn first(self, n: usize, other: f32) -> Self {
             let mask = ((1u32 << n.min(LANES)) - 1) as u16;
             Self(unsafe { _mm512_mask_blend_ps(mask, _mm512_set1_ps(other), self.0) })
+        }
+        #[inline(always)]
+        fn round_to_bf16(self) -> Self {
+            unsafe {
+                let (bits, splat) = (_mm512_castps_si512(self.0), _mm512_set1_epi32);
+                let is_odd = _mm512_test_epi32_mask(bits, splat(0x1_0000));
+                let half = _mm512_mask_blend_epi32(is_odd, splat(0x7fff), splat(0x8000));
+                let is_nan = _mm512_cmp_ps_mask::<_CMP_UNORD_Q>(self.0, self.0);
+                let nearest = _mm512_add_epi32(bits, half);
+                let rounded = _mm512_mask_or_epi32(nearest, is_nan, bits, splat(0x40_0000));
+                Self(_mm512_castsi512_ps(_mm512_and_si512(
+                    rounded,
+                    splat(!0xffff),
+                )))
+            }
+        }
+        #[inline(always)]
+        fn bf16_pairs(self, second: Self) -> [u32; LANES] {
+            unsafe {
+                let first = _mm512_srli_epi32::<16>(_mm512_castps_si512(self.0));
+                std::mem::transmute(_mm512_or_si512(first, _mm512_castps_si512(second.0)))
+            }
         }
         #[inline(always)]
         fn sum(self) -> f32 {

@@ -14,6 +14,7 @@ use super::{
     tile::Kind,
 };
 use crate::{
+    attention::lanes::Lanes,
     bf16::round,
     blocks::{BLOCK, Blocks},
     dispatch,
@@ -29,6 +30,27 @@ pub(super) struct Line(pub(super) [u32; LANES]);
 
 // SAFETY: the type consists of integers, for which all-zero bytes are a valid value.
 unsafe impl ZeroBytes for Line {}
+
+impl Line {
+    #[inline(always)]
+    pub(super) fn floats(&self) -> &[f32; LANES] {
+        // SAFETY: both arrays have the same layout, and any bits are a valid f32.
+        unsafe { &*self.0.as_ptr().cast() }
+    }
+
+    #[inline(always)]
+    pub(super) fn floats_mut(&mut self) -> &mut [f32; LANES] {
+        // SAFETY: both arrays have the same layout, and any bits are valid for both.
+        unsafe { &mut *self.0.as_mut_ptr().cast() }
+    }
+
+    /// Loads the words as a vector of f32.
+    #[inline(always)]
+    pub(super) fn load<V: Lanes>(&self) -> V {
+        // SAFETY: the array has sixteen floats.
+        unsafe { V::load(self.floats().as_ptr()) }
+    }
+}
 
 /// Unpacked weights: 32 rows by the 16 columns of a panel.
 pub(super) type Tile = [[f32; LANES]; BLOCK];

@@ -1,4 +1,4 @@
-//! The operands of AMX matmuls, as aligned tiles that are padded with zeros.
+//! The operands of AMX matmuls, as aligned tiles that are padded with zeros along K.
 
 use std::ops::Range;
 
@@ -6,18 +6,22 @@ use half::bf16;
 
 use super::registers::{DEPTH, SIDE, Tile};
 use crate::{
-    bf16::{round, widen},
+    attention::lanes::{Lanes, dispatch_simd},
+    bf16::round,
     dispatch,
     matmul::{
         FrozenMatrix, MatmulInput, Packed,
         packed::{Line, pair},
     },
     memory::resize_buffer,
-    thread_pool,
+    simd_level, thread_pool,
 };
 
 /// The minimum number of cache lines that one thread pool task converts.
 const TASK_LINES: usize = 1024;
+
+/// The prefetch distance in a LoRA factor. Decoding finds none of them in the cache.
+const LINES_AHEAD: usize = 64;
 
 /// The number of cache lines that hold `inner` inputs of 16 rows or columns, in whole tiles.
 pub(in crate::matmul) fn lines_in_panel(inner: usize) -> usize {
@@ -44,8 +48,8 @@ impl TiledRows {
         assert_eq!(x.len(), rows * inner, "x has the wrong length");
         match x {
             MatmulInput::F32(x) => self.fill_strided(x, rows, inner, inner),
-            MatmulInput::Bf16(x) => self.fill_rows(rows, inner, |row, tiles| {
-                copy_row(&x[row * inner..][..inner], row % SIDE, tiles);
+            MatmulInput::Bf16(x) => self.fill_groups(rows, inner, |group, tiles| {
+                copy_rows(&x[group.start * inner..], group.len(), inner, tiles);
             }),
             MatmulInput::Tiles(_) => unreachable!("x is already tiled"),
         }
@@ -53,28 +57,26 @@ impl TiledRows {
 
     /// Does the same as [`Self::fill`] for rows that start `stride` floats apart.
     pub(super) fn fill_strided(&mut self, x: &[f32], rows: usize, inner: usize, stride: usize) {
-        self.fill_rows(rows, inner, |row, tiles| {
-            round_row(&x[row * stride..][..inner], row % SIDE, tiles);
+        self.fill_groups(rows, inner, |group, tiles| {
+            let x = &x[group.start * stride..];
+            round_rows(x, group.len(), inner, stride, tiles);
         });
     }
 
-    /// Calls `write` for each row, with the tiles that the row belongs to.
-    fn fill_rows(&mut self, rows: usize, inner: usize, write: impl Fn(usize, &mut [Tile]) + Sync) {
+    /// Calls `write` with each group of up to 16 rows, and its tiles. The lines after the last row keep
+    /// whatever they held, because they only affect sums that nobody reads.
+    fn fill_groups(
+        &mut self,
+        rows: usize,
+        inner: usize,
+        write: impl Fn(Range<usize>, &mut [Tile]) + Sync,
+    ) {
         let group_lines = lines_in_panel(inner);
         self.rows = rows;
         self.inner = inner;
         resize_buffer(&mut self.lines, rows.div_ceil(SIDE) * group_lines);
-
         for_each_panel(&mut self.lines, group_lines, |group, tiles| {
-            for row in group * SIDE..(group + 1) * SIDE {
-                if row < rows {
-                    write(row, tiles);
-                } else {
-                    for tile in tiles.iter_mut() {
-                        tile[row % SIDE] = Line::default();
-                    }
-                }
-            }
+            write(group * SIDE..rows.min((group + 1) * SIDE), tiles);
         });
     }
 
@@ -110,37 +112,54 @@ fn for_each_panel(lines: &mut [Line], panel_lines: usize, f: impl Fn(usize, &mut
     });
 }
 
-/// Writes `row` to line `line` of consecutive tiles, and pads the last one with zeros.
+/// Writes up to 16 rows of x to their tiles, and pads the last tile's lines with zeros. It finishes one
+/// tile before the next, because scattered writes took several times as long.
 #[inline(always)]
-fn write_row<T: Copy + Default>(
-    row: &[T],
-    line: usize,
+fn write_rows<T: Copy + Default>(
+    x: &[T],
+    rows: usize,
+    inner: usize,
+    stride: usize,
     tiles: &mut [Tile],
     convert: fn(T) -> bf16,
 ) {
-    let (whole, rest) = row.as_chunks::<DEPTH>();
-    let mut last = [T::default(); DEPTH];
-    last[..rest.len()].copy_from_slice(rest);
-    for (values, tile) in whole.iter().chain([&last]).zip(tiles) {
-        let mut rounded = [bf16::ZERO; DEPTH];
-        for (rounded, value) in rounded.iter_mut().zip(values) {
-            *rounded = convert(*value);
+    let (whole, rest) = tiles.split_at_mut(inner / DEPTH);
+    for (step, tile) in whole.iter_mut().enumerate() {
+        for (row, line) in tile[..rows].iter_mut().enumerate() {
+            write_line(&x[row * stride + step * DEPTH..][..DEPTH], line, convert);
         }
-        for (word, [even, odd]) in tile[line].0.iter_mut().zip(rounded.as_chunks().0) {
-            *word = pair(*even, *odd);
+    }
+
+    for tile in rest {
+        for (row, line) in tile[..rows].iter_mut().enumerate() {
+            let values = &x[row * stride..][whole.len() * DEPTH..inner];
+            let mut padded = [T::default(); DEPTH];
+            padded[..values.len()].copy_from_slice(values);
+            write_line(&padded, line, convert);
         }
     }
 }
 
+#[inline(always)]
+fn write_line<T: Copy>(values: &[T], line: &mut Line, convert: fn(T) -> bf16) {
+    let mut rounded = [bf16::ZERO; DEPTH];
+    for (rounded, value) in rounded.iter_mut().zip(values) {
+        *rounded = convert(*value);
+    }
+    for (word, [even, odd]) in line.0.iter_mut().zip(rounded.as_chunks().0) {
+        *word = pair(*even, *odd);
+    }
+}
+
 dispatch!(
-    fn round_row(row: &[f32], line: usize, tiles: &mut [Tile]) {
-        write_row(row, line, tiles, round);
+    fn round_rows(x: &[f32], rows: usize, inner: usize, stride: usize, tiles: &mut [Tile]) {
+        write_rows(x, rows, inner, stride, tiles, round);
     }
 );
 
 dispatch!(
-    fn copy_row(row: &[bf16], line: usize, tiles: &mut [Tile]) {
-        write_row(row, line, tiles, |value| value);
+    fn copy_rows(x: &[bf16], rows: usize, inner: usize, tiles: &mut [Tile]) {
+        write_rows(x, rows, inner, inner, tiles, |value| value);
     }
 );
 
@@ -187,7 +206,7 @@ impl SplitFactor {
         let panels = factor.columns().div_ceil(SIDE);
         resize_buffer(&mut self.lines, panels * panel_lines);
         for_each_panel(&mut self.lines, panel_lines, |panel, tiles| {
-            split_panel(factor.panel(panel), tiles.as_flattened_mut());
+            split_panel(simd_level(), factor.panel(panel), tiles.as_flattened_mut());
         });
         Weights {
             tiles: self.lines.as_chunks().0,
@@ -197,26 +216,32 @@ impl SplitFactor {
     }
 }
 
-dispatch!(
+dispatch_simd! {
     /// Splits an f32 panel, which has a line for each k. The first half of `out` receives the
     /// rounded values, and the second half the remainders.
-    fn split_panel(panel: &[Line], out: &mut [Line]) {
-        let (rounded, remainders) = out.split_at_mut(out.len() / 2);
-        for (index, (rounded, remainders)) in rounded.iter_mut().zip(remainders).enumerate() {
-            let even = panel.get(2 * index).copied().unwrap_or_default();
-            let odd = panel.get(2 * index + 1).copied().unwrap_or_default();
-            for column in 0..SIDE {
-                let (even, even_remainder) = split(f32::from_bits(even.0[column]));
-                let (odd, odd_remainder) = split(f32::from_bits(odd.0[column]));
-                rounded.0[column] = pair(even, odd);
-                remainders.0[column] = pair(even_remainder, odd_remainder);
-            }
-        }
-    }
-);
+    fn split_panel(panel: &[Line], out: &mut [Line]) = split_panel_body
+}
 
 #[inline(always)]
-fn split(weight: f32) -> (bf16, bf16) {
-    let rounded = round(weight);
-    (rounded, round(weight - widen(rounded)))
+fn split_panel_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
+    panel: &[Line],
+    out: &mut [Line],
+) {
+    const ZEROS: &Line = &Line([0; SIDE]);
+    let (rounded, remainders) = out.split_at_mut(out.len() / 2);
+    for (index, (rounded, remainders)) in rounded.iter_mut().zip(remainders).enumerate() {
+        for line in [2 * index, 2 * index + 1] {
+            V::prefetch(panel.as_ptr().wrapping_add(line + LINES_AHEAD).cast());
+        }
+        let (even, even_remainder) = split(panel.get(2 * index).unwrap_or(ZEROS).load::<V>());
+        let (odd, odd_remainder) = split(panel.get(2 * index + 1).unwrap_or(ZEROS).load::<V>());
+        rounded.0 = even.bf16_pairs(odd);
+        remainders.0 = even_remainder.bf16_pairs(odd_remainder);
+    }
+}
+
+#[inline(always)]
+fn split<V: Lanes>(weights: V) -> (V, V) {
+    let rounded = weights.round_to_bf16();
+    (rounded, weights.sub(rounded).round_to_bf16())
 }

@@ -12,13 +12,13 @@ use super::{
     registers::{Emulated, SIDE, Tile, TileRegisters, ZERO_TILE},
 };
 use crate::{
-    attention::lanes::{Lanes as _, Portable},
-    dispatch,
+    attention::lanes::{Lanes, Portable, dispatch_simd},
     matmul::{
         Addend,
         packed::Line,
         tile::{Finish, task_count},
     },
+    simd_level,
     thread_pool::{self, Shared},
 };
 
@@ -70,7 +70,8 @@ pub(super) fn run(unit: MatrixUnit, job: &Job<'_>) {
     let width = width.next_multiple_of(BLOCK);
     let column_ranges = panels.div_ceil(width);
 
-    thread_pool::for_each(row_ranges * column_ranges, |index| {
+    // A task prefetches the first weights of the next one, so the same thread should run that.
+    thread_pool::for_each_in_ranges(row_ranges * column_ranges, |index| {
         let group = index / column_ranges * height;
         let panel = index % column_ranges * width;
         let task = Rectangle {
@@ -99,6 +100,7 @@ fn compute_task(registers: &mut impl TileRegisters, job: &Job<'_>, task: &Rectan
     let steps = job.base.x.steps();
     let slice_steps = steps.div_ceil(steps.div_ceil(SLICE_STEPS));
     let blocks = task.groups.len().div_ceil(BLOCK);
+    let level = simd_level();
     let mut sums = [[ZERO_TILE; BLOCK]; BLOCK];
 
     for slice in pieces(0..steps, slice_steps) {
@@ -118,7 +120,7 @@ fn compute_task(registers: &mut impl TileRegisters, job: &Job<'_>, task: &Rectan
                 };
                 prefetch_output(job, &block);
                 compute(registers, job, &block, &slice, prefetched, &mut sums);
-                write_block(job, &block, &slice, &sums);
+                write_block(level, job, &block, slice.start == 0, &sums);
             }
         }
     }
@@ -219,60 +221,59 @@ fn prefetch_output(job: &Job<'_>, block: &Rectangle) {
     }
 }
 
-dispatch!(
-    fn write_block(job: &Job<'_>, block: &Rectangle, slice: &Range<usize>, sums: &Sums) {
-        for (r, row) in rows_of(job, block).enumerate() {
-            for (panel, sums) in block.panels.clone().zip(&sums[r / SIDE]) {
-                let column = panel * SIDE;
-                let sums = &sums[r % SIDE];
-                // With a constant width, the compiler turns each step into one vector instruction.
-                if column + SIDE <= job.columns {
-                    write_line(job, row, column, SIDE, slice, sums);
-                } else {
-                    write_line(job, row, column, job.columns - column, slice, sums);
-                }
-            }
-        }
-    }
-);
-
-/// Applies the epilogue to the first `width` sums of a line, and writes them to the output.
-#[inline(always)]
-fn write_line(
-    job: &Job<'_>,
-    row: usize,
-    column: usize,
-    width: usize,
-    slice: &Range<usize>,
-    sums: &Line,
-) {
-    let Finish { scale, epilogue } = &job.finish;
-    let at = row * job.columns + column;
-    // SAFETY: tasks cover disjoint rectangles of the output.
-    let out = unsafe { job.out.part(at, width) };
-    let mut values = [0f32; SIDE];
-    for (value, sum) in values.iter_mut().zip(&sums.0) {
-        *value = scale * f32::from_bits(*sum);
-    }
-
-    if slice.start > 0 {
-        add(&mut values, out);
-    } else {
-        if let Some(bias) = epilogue.bias {
-            add(&mut values, &bias[column..][..width]);
-        }
-        match epilogue.add {
-            Addend::Nothing => {}
-            Addend::Out => add(&mut values, out),
-            Addend::Rows(rows) => add(&mut values, &rows[at..][..width]),
-        }
-    }
-    out.copy_from_slice(&values[..width]);
+dispatch_simd! {
+    /// Applies the epilogue to a block's sums, and writes them to the output.
+    fn write_block(job: &Job<'_>, block: &Rectangle, is_first_slice: bool, sums: &Sums) = write_block_body
 }
 
 #[inline(always)]
-fn add(values: &mut [f32; SIDE], terms: &[f32]) {
-    for (value, term) in values.iter_mut().zip(terms) {
-        *value += term;
+fn write_block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
+    job: &Job<'_>,
+    block: &Rectangle,
+    is_first_slice: bool,
+    sums: &Sums,
+) {
+    let Finish { scale, epilogue } = job.finish;
+    let (bias, add) = if is_first_slice {
+        (epilogue.bias, epilogue.add)
+    } else {
+        (None, Addend::Out)
+    };
+
+    let (rows, columns) = (rows_of(job, block), job.columns);
+    for (index, panel) in block.panels.clone().enumerate() {
+        let column = panel * SIDE;
+        let width = SIDE.min(columns - column);
+        for (r, row) in rows.clone().enumerate() {
+            let at = row * columns + column;
+            // SAFETY: tasks cover disjoint rectangles of the output.
+            let out = unsafe { job.out.part(at, width) };
+            let line = &sums[r / SIDE][index][r % SIDE];
+            let mut values = line.load::<V>().mul(V::splat(scale));
+            if let Some(bias) = bias {
+                values = values.add(load_padded(&bias[column..][..width]));
+            }
+            match add {
+                Addend::Nothing => {}
+                Addend::Out => values = values.add(load_padded(out)),
+                Addend::Rows(rows) => values = values.add(load_padded(&rows[at..][..width])),
+            }
+            match out.first_chunk_mut() {
+                Some(whole) => *whole = values.array(),
+                None => out.copy_from_slice(&values.array()[..width]),
+            }
+        }
     }
+}
+
+/// Loads up to sixteen floats, and pads them with zeros.
+#[inline(always)]
+fn load_padded<V: Lanes>(values: &[f32]) -> V {
+    if values.len() == SIDE {
+        // SAFETY: the slice has sixteen floats.
+        return unsafe { V::load(values.as_ptr()) };
+    }
+    let mut padded = Line::default();
+    padded.floats_mut()[..values.len()].copy_from_slice(values);
+    padded.load()
 }
