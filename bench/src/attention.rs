@@ -5,7 +5,10 @@ use std::time::Instant;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use tina_model::kernels::attention::{self, AttentionRows, Heads, NO_WINDOW, Segment};
+use tina_model::kernels::{
+    attention::{self, AttentionRows, Heads, NO_WINDOW, Segment},
+    matmul::matrix_unit,
+};
 
 use crate::peak_mib;
 
@@ -49,7 +52,8 @@ pub(crate) fn measure(tokens: usize) -> Value {
     for seconds in &mut seconds {
         let began = Instant::now();
         attention::forward(rows, &mut out, Some(&mut stats));
-        attention::backward(rows, &out, &stats, &d_out, [&mut d_q, &mut d_k, &mut d_v]);
+        let gradients = [&mut d_q[..], &mut d_k, &mut d_v];
+        attention::backward(matrix_unit(), rows, &out, &stats, &d_out, gradients);
         *seconds = began.elapsed().as_secs_f64();
     }
     seconds.sort_by(f64::total_cmp);

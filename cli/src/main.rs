@@ -48,7 +48,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
     A run is a folder or a name under runs/, and its adapters are RUN@best, RUN@latest, RUN@15 and RUN@base\n\
     Reference of all config keys: tina check --keys\n\
     Log level: TINA_LOG=debug tina ... (or warn, info, tina_learner=trace)\n\
-    CPU instruction set: TINA_CPU=avx2 tina ... (or portable, avx512, avx512-bf16, amx) [default: the fastest except amx]\n\
+    CPU instruction set: TINA_CPU=avx2 tina ... (or portable, avx512, avx512-bf16, amx) [default: the fastest]\n\
     Exit status: 0 done, 1 failed, 2 invalid arguments, 3 stopped before it was done"
 )]
 struct Cli {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use tina_model::kernels::matmul::has_amx_instructions;
+use tina_model::kernels::{matmul::has_amx_instructions, simd_level};
 
 use crate::fixtures::Bench;
 
@@ -32,22 +32,24 @@ fn train(bench: &Bench, name: &str, environment: &[(&str, &str)]) -> Vec<u8> {
 }
 
 #[test]
-fn amx_is_reproducible_and_falls_back_to_the_default_arithmetic() {
+fn amx_is_reproducible_and_the_default_where_it_works() {
     let bench = Bench::new();
     let emulation = ("TINA_CPU", "amx-emulated");
-    let default = train(&bench, "default", &[("TINA_CPU", "")]);
+    let vectors = train(&bench, "vectors", &[("TINA_CPU", simd_level().name())]);
     let emulated = train(&bench, "emulated", &[emulation]);
-    assert!(emulated != default, "the emulation wasn't used");
+    assert!(emulated != vectors, "the emulation wasn't used");
     let on_three_threads = train(&bench, "threads", &[emulation, ("RAYON_NUM_THREADS", "3")]);
     assert!(on_three_threads == emulated);
 
     let requested = train(&bench, "requested", &[("TINA_CPU", "amx")]);
+    let default = train(&bench, "default", &[("TINA_CPU", "")]);
+    assert!(default == requested);
     let messages = log(&bench, "requested");
     if messages.contains("TINA_CPU=amx is set, but AMX isn't used") {
-        assert!(requested == default);
+        assert!(requested == vectors);
     } else {
         assert!(has_amx_instructions(), "no warning in {messages}");
-        assert!(requested != default, "AMX wasn't used");
+        assert!(requested == emulated, "AMX differs from its emulation");
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 use crate::matmul::has_amx_instructions;
 
-/// This environment variable limits the kernels to the instructions of an older processor, or
-/// switches on a [`MatrixUnit`](crate::matmul::MatrixUnit).
+/// This environment variable limits the kernels to the instructions of an older processor, which
+/// has no [`MatrixUnit`](crate::matmul::MatrixUnit), or asks for such a unit by name.
 pub const LEVEL_VARIABLE: &str = "TINA_CPU";
 
 /// The values of [`LEVEL_VARIABLE`] that select a matrix unit. Other kernels use the fastest level.

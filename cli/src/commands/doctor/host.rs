@@ -50,7 +50,7 @@ fn cpu() -> Finding {
     detail += match matmul::matrix_unit() {
         Some(MatrixUnit::Amx(_)) => "; bf16 matmuls use AMX, which passed its self-test",
         Some(MatrixUnit::Emulated) => "; bf16 matmuls use an emulation of AMX",
-        None if matmul::has_amx_instructions() => "; has AMX, which TINA_CPU=amx switches on",
+        None if matmul::has_amx_instructions() => "; has AMX, which TINA_CPU switches off",
         None => "",
     };
     if level == "portable" && ARCH == "x86_64" {

@@ -10,10 +10,12 @@
 use super::{
     AttentionRows, Heads, NO_WINDOW,
     pass::{SeenBy, Strip, strips},
-    strip,
+    strip, strip_amx,
 };
 use crate::{
-    SimdLevel, simd_level,
+    SimdLevel,
+    matmul::MatrixUnit,
+    simd_level,
     thread_pool::{self, Shared},
 };
 
@@ -24,6 +26,8 @@ const PARTS_BYTES: usize = 256 << 20;
 
 /// The inputs and outputs that all parallel tasks of one attention backward pass share.
 pub(super) struct BackwardContext<'a> {
+    pub(super) level: SimdLevel,
+    unit: Option<MatrixUnit>,
     pub(super) rows: AttentionRows<'a>,
     pub(super) out: &'a [f32],
     pub(super) stats: &'a [f32],
@@ -37,6 +41,20 @@ pub(super) struct BackwardContext<'a> {
 }
 
 impl BackwardContext<'_> {
+    /// Writes the gradients of a strip's keys and values, and adds its share to those of the queries.
+    fn compute(&self, strip: &Strip, key_head: usize, queries: &QueryGradients<'_>) {
+        match self.unit {
+            Some(unit) => strip_amx::compute(unit, self, strip, key_head, queries),
+            None => strip::compute(self, strip, key_head, queries),
+        }
+    }
+
+    /// The offset of a KV head in the keys or values, for key number `key` of the strip.
+    #[inline(always)]
+    pub(super) fn key_offset(&self, strip: &Strip, key_head: usize, key: usize) -> usize {
+        (strip.keys.start + key) * self.heads.key_row() + key_head * self.heads.width
+    }
+
     pub(super) fn active_rows(&self, run: &SeenBy) -> &[usize] {
         let place = |row: usize| self.active.partition_point(|active| *active < row);
         &self.active[place(run.rows.start)..place(run.rows.end)]
@@ -66,9 +84,12 @@ impl QueryGradients<'_> {
 /// Computes the gradients of [`forward`](super::forward()) with respect to q, k and v. `out` and `stats` are its
 /// results, and `d_out` is the gradient of `out`. Every float of the `gradients` is written.
 ///
+/// With a matrix `unit`, the inputs of the matmuls are rounded to bf16, as in flash attention on a GPU.
+///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
 pub fn backward(
+    unit: Option<MatrixUnit>,
     rows: AttentionRows<'_>,
     out: &[f32],
     stats: &[f32],
@@ -77,6 +98,7 @@ pub fn backward(
 ) {
     backward_at(
         simd_level(),
+        unit,
         thread_pool::threads(),
         rows,
         out,
@@ -88,6 +110,7 @@ pub fn backward(
 
 pub(super) fn backward_at(
     level: SimdLevel,
+    unit: Option<MatrixUnit>,
     threads: usize,
     input: AttentionRows<'_>,
     out: &[f32],
@@ -120,6 +143,8 @@ pub(super) fn backward_at(
         d_q.fill(0.0);
     }
     let call = BackwardContext {
+        level,
+        unit,
         rows: input,
         out,
         stats,
@@ -138,7 +163,7 @@ pub(super) fn backward_at(
     let is_balanced = trees.len() == 1 && heads.keys.is_multiple_of(threads);
     if trees.len() * heads.keys < 2 * threads && !is_balanced && fits {
         let strips: Vec<&Strip> = trees.iter().flatten().collect();
-        return strips_at_once(level, &call, &strips, rows, &d_q);
+        return strips_at_once(&call, &strips, rows, &d_q);
     }
     thread_pool::for_each(trees.len() * heads.keys, |i| {
         let (tree, key_head) = (&trees[i / heads.keys], i % heads.keys);
@@ -148,7 +173,7 @@ pub(super) fn backward_at(
             stride: heads.query_row(),
         };
         for s in tree {
-            strip::compute(level, &call, s, key_head, &queries);
+            call.compute(s, key_head, &queries);
         }
     });
 }
@@ -166,7 +191,6 @@ fn nonzero_rows(matrix: &[f32], width: usize) -> Vec<usize> {
 /// sequences. Each strip writes query gradients to its own buffer, and the buffers are summed at
 /// the end.
 fn strips_at_once(
-    level: SimdLevel,
     call: &BackwardContext<'_>,
     strips: &[&Strip],
     rows: usize,
@@ -194,7 +218,7 @@ fn strips_at_once(
     };
     thread_pool::for_each(ends.len(), |i| {
         let (s, key_head) = (i / heads.keys, i % heads.keys);
-        strip::compute(level, call, strips[s], key_head, &part(s, key_head));
+        call.compute(strips[s], key_head, &part(s, key_head));
     });
     let block = 64;
     thread_pool::for_each(rows.div_ceil(block), |i| {

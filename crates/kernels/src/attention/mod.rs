@@ -19,7 +19,8 @@
 //! - `pages`: the layout of a page, and memory for pages; `dtype`: the type of its values
 //! - [`attend()`]: attention over cached pages; [`forward()`]: the forward pass for training
 //! - `prefill`: the forward pass for many rows of a sequence; `panels`: its matmuls
-//! - [`backward()`]: the backward pass; `strip`: its arithmetic, with the same matmuls
+//! - [`backward()`]: the backward pass; `strip`: its arithmetic, with the same matmuls; `strip_amx`: the same on AMX;
+//!   `query_row`: what both need for one query row
 //! - `pass`: pages for the segments of a pass, and strips of their keys
 //! - `tile`, `lanes`: the innermost loops, written once for all SIMD levels
 
@@ -31,7 +32,9 @@ mod pages;
 mod panels;
 mod pass;
 mod prefill;
+mod query_row;
 mod strip;
+mod strip_amx;
 #[cfg(test)]
 mod tests;
 mod tile;

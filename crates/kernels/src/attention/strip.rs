@@ -7,32 +7,18 @@ use super::{
     backward::{BackwardContext, QueryGradients},
     lanes::{LANES, Lanes, dispatch_simd},
     pages::transpose,
-    panels::{
-        Output, Panels, Row, SIDE, TOKENS_AHEAD, Weights, blocks, load, prefetch_floats, vectors,
-    },
+    panels::{Output, Panels, SIDE, Weights, blocks, vectors},
     pass::{SeenBy, Strip},
+    query_row::QueryRow,
     with_scratch,
 };
-use crate::SimdLevel;
 
 /// The number of query rows that are processed together, rounded up to whole tokens. Each token
 /// contributes a row for every query head that shares the KV head. A strip's keys, values and their
 /// gradients don't fit into the L2 cache, so fewer rows would mean fetching them more often.
 const ROWS: usize = 192;
 
-/// What the backward pass needs to know about one query row and head.
-struct RowState {
-    /// The largest score, and the reciprocal of the softmax denominator.
-    max: f32,
-    inverse: f32,
-    /// The dot product of the attention output and its gradient.
-    dot: f32,
-    /// The keys of the strip that the row attends to.
-    visible: Range<usize>,
-}
-
 struct StripBackward<'a> {
-    level: SimdLevel,
     call: &'a BackwardContext<'a>,
     strip: &'a Strip,
     key_head: usize,
@@ -44,7 +30,7 @@ struct StripBackward<'a> {
     d_k: Panels<'a>,
     d_v: Panels<'a>,
     /// The remaining fields have a row for each of the current query rows. `q` is scaled.
-    rows: Vec<RowState>,
+    rows: Vec<QueryRow>,
     q: Panels<'a>,
     d_out: Panels<'a>,
     d_q: Panels<'a>,
@@ -55,7 +41,6 @@ struct StripBackward<'a> {
 
 /// Writes the gradients of the strip's keys and values, and adds its share to those of the queries.
 pub(super) fn compute(
-    level: SimdLevel,
     call: &BackwardContext<'_>,
     strip: &Strip,
     key_head: usize,
@@ -69,7 +54,6 @@ pub(super) fn compute(
         + 2 * Panels::floats(rows, SIDE);
     with_scratch(room, |mut scratch| {
         let mut backward = StripBackward {
-            level,
             call,
             strip,
             key_head,
@@ -85,7 +69,7 @@ pub(super) fn compute(
             weights: Panels::take(&mut scratch, rows, SIDE),
             d_scores: Panels::take(&mut scratch, rows, SIDE),
         };
-        run(level, &mut backward, queries);
+        run(call.level, &mut backward, queries);
     });
 }
 
@@ -124,8 +108,7 @@ impl StripBackward<'_> {
     /// The offset of this KV head in the keys or values, for key number `key` of the strip.
     #[inline(always)]
     fn key_offset(&self, key: usize) -> usize {
-        let heads = self.call.heads;
-        (self.strip.keys.start + key) * heads.key_row() + self.key_head * heads.width
+        self.call.key_offset(self.strip, self.key_head, key)
     }
 
     #[inline(always)]
@@ -149,7 +132,7 @@ impl StripBackward<'_> {
                 (input.v, &mut self.v_transposed),
             ] {
                 let rows = offsets.map(|at| at.map(|at| &matrix[at..][..width]));
-                transpose(self.level, &rows, width, page.as_flattened_mut());
+                transpose(self.call.level, &rows, width, page.as_flattened_mut());
                 for (to, line) in transposed.panel_mut(first / SIDE).iter_mut().zip(&page) {
                     vectors(to, SIDE)[first % SIDE / PAGE] = *line;
                 }
@@ -165,26 +148,12 @@ impl StripBackward<'_> {
         self.rows.clear();
         self.d_q.clear(tokens.len() * heads.group_size());
         for &token in tokens {
-            let end = (run.first + token - run.rows.start).min(run.most);
-            let start = run.hidden(token, call.rows.window);
             for head in first_head..first_head + heads.group_size() {
-                let index = token * heads.queries + head;
-                let place = index * heads.width..(index + 1) * heads.width;
-                let ahead = place.start + TOKENS_AHEAD * heads.query_row();
-                for matrix in [call.rows.q, call.d_out, call.out] {
-                    prefetch_floats::<V>(matrix, ahead, heads.width);
-                }
-
-                let d_out = &call.d_out[place.clone()];
+                let row = QueryRow::new::<V>(call, run, token, head);
                 let r = self.rows.len();
-                (self.q).set_row(r, &call.rows.q[place.clone()], heads.scale());
-                self.d_out.set_row(r, d_out, 1.0);
-                self.rows.push(RowState {
-                    max: call.stats[2 * index],
-                    inverse: call.stats[2 * index + 1],
-                    dot: dot::<V>(d_out, &call.out[place]),
-                    visible: start..end,
-                });
+                (self.q).set_row(r, &call.rows.q[row.place.clone()], heads.scale());
+                self.d_out.set_row(r, &call.d_out[row.place.clone()], 1.0);
+                self.rows.push(row);
             }
         }
     }
@@ -192,7 +161,7 @@ impl StripBackward<'_> {
     /// Adds the terms of the current rows and one block of keys to all three gradients.
     #[inline(always)]
     fn add_block<V: Lanes>(&mut self, keys: Range<usize>) {
-        let (level, panel, count) = (self.level, keys.start / SIDE, keys.len());
+        let (level, panel, count) = (self.call.level, keys.start / SIDE, keys.len());
         let first_row = (self.rows).partition_point(|row| row.visible.end <= keys.start);
         let rows = first_row..self.rows.len();
 
@@ -203,7 +172,11 @@ impl StripBackward<'_> {
         self.q.dot_products(level, rows.clone(), k, count, weights);
         (self.d_out).dot_products(level, rows.clone(), v, count, d_scores);
         for (r, state) in self.rows[rows.clone()].iter().enumerate() {
-            softmax_backward::<V>(state, &keys, &mut weights[r], &mut d_scores[r]);
+            let weights = vectors(&mut weights[r], count);
+            let d_scores = vectors(&mut d_scores[r], count);
+            for (index, (weights, d_scores)) in weights.iter_mut().zip(d_scores).enumerate() {
+                state.softmax_backward::<V>(keys.start + index * LANES, weights, d_scores);
+            }
         }
 
         let add = Output::Accumulate;
@@ -246,51 +219,4 @@ impl StripBackward<'_> {
             }
         }
     }
-}
-
-/// Replaces one row's scores with its attention weights p, and the gradients of p with those of the
-/// scores. Both are zero for masked keys.
-#[inline(always)]
-fn softmax_backward<V: Lanes>(row: &RowState, keys: &Range<usize>, scores: &mut Row, d: &mut Row) {
-    let (max, inverse) = (V::splat(row.max), V::splat(row.inverse));
-    let dot = V::splat(row.dot);
-    let start = row.visible.start.saturating_sub(keys.start);
-    let end = row.visible.end - keys.start;
-    let pairs = vectors(scores, keys.len()).iter_mut().zip(vectors(d, SIDE));
-    for (index, (scores, d)) in pairs.enumerate() {
-        let mut weights = load::<V>(scores).sub(max).exp().mul(inverse);
-        // The gradient of a softmax is ds_j = p_j (dp_j − Σ_i p_i dp_i), and the sum is d_out · out.
-        let mut d_scores = weights.mul(load::<V>(d).sub(dot));
-        if end < SIDE {
-            let lanes = end.saturating_sub(index * LANES);
-            weights = weights.first(lanes, 0.0);
-            d_scores = d_scores.first(lanes, 0.0);
-        }
-        *scores = weights.array();
-        *d = d_scores.array();
-    }
-
-    if start > 0 {
-        scores[..start.min(SIDE)].fill(0.0);
-        d[..start.min(SIDE)].fill(0.0);
-    }
-}
-
-/// Computes a dot product in 16 lanes, as if both vectors were padded with zeros.
-#[inline(always)]
-fn dot<V: Lanes>(a: &[f32], b: &[f32]) -> f32 {
-    let (a, a_rest) = a.as_chunks::<LANES>();
-    let (b, b_rest) = b.as_chunks::<LANES>();
-    let mut sum = V::splat(0.0);
-    for (a, b) in a.iter().zip(b) {
-        sum = load::<V>(a).fma(load(b), sum);
-    }
-
-    if !a_rest.is_empty() {
-        let [mut a, mut b] = [[0.0; LANES]; 2];
-        a[..a_rest.len()].copy_from_slice(a_rest);
-        b[..b_rest.len()].copy_from_slice(b_rest);
-        sum = load::<V>(&a).fma(load(&b), sum);
-    }
-    sum.sum()
 }

@@ -1,6 +1,8 @@
 //! Compares attention with a computation in f64, and checks that every way to compute a row gives the same bits.
 use super::{backward::backward_at, forward::attend_at, pass::forward_at, *};
-use crate::{SimdLevel, simd_level};
+use crate::{SimdLevel, matmul::MatrixUnit, simd_level};
+
+mod amx;
 
 /// The head configurations and sliding windows to test.
 const SHAPES: [(Heads, usize); 9] = [
@@ -385,6 +387,17 @@ fn gradients(
     probe: &[f32],
     how: (SimdLevel, usize),
 ) -> [Vec<f32>; 3] {
+    gradients_on(None, x, heads, segments, probe, how)
+}
+
+fn gradients_on(
+    unit: Option<MatrixUnit>,
+    x: &Inputs,
+    heads: Heads,
+    segments: &[Segment],
+    probe: &[f32],
+    how: (SimdLevel, usize),
+) -> [Vec<f32>; 3] {
     let rows = x.q.len() / heads.query_row();
     let (mut out, mut stats) = (vec![0.0; x.q.len()], vec![0.0; rows * heads.stats_row()]);
     forward(x.all(heads, segments), &mut out, Some(&mut stats));
@@ -392,7 +405,7 @@ fn gradients(
     let to = d.each_mut().map(|d| &mut d[..]);
     let (level, threads) = how;
     let rows = x.all(heads, segments);
-    backward_at(level, threads, rows, &out, &stats, probe, to);
+    backward_at(level, unit, threads, rows, &out, &stats, probe, to);
     d
 }
 

@@ -13,7 +13,7 @@
 //! - `lora_gradient`: the gradient of a LoRA factor, `uᵀ · x`
 
 mod activations;
-mod amx;
+pub(crate) mod amx;
 mod int8;
 mod integer;
 mod kernel;
@@ -25,7 +25,7 @@ mod packed;
 mod plain;
 mod quantised;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tile;
 
 use std::cell::RefCell;
@@ -37,7 +37,10 @@ use self::{
     tile::{Finish, Job, Kind},
 };
 pub use self::{
-    amx::{AmxUnavailable, MatrixUnit, TiledRows, amx_fallback, has_amx_instructions, matrix_unit},
+    amx::{
+        AmxUnavailable, MatrixUnit, TiledRows, amx_fallback, has_amx_instructions,
+        is_amx_requested, matrix_unit,
+    },
     lora_gradient::lora_gradient,
     packed::{FrozenMatrix, Packed, WeightFormat},
 };
@@ -119,12 +122,24 @@ pub fn numerics(format: WeightFormat) -> &'static str {
     }
 }
 
-/// Returns the weight format with the fastest matmuls on this machine, or that of the selected
-/// [`matrix_unit`]. The format may be less precise than f32.
+/// Returns the matrix unit that multiplies weights of this format, unless vector instructions do.
+pub fn unit_of(format: WeightFormat) -> Option<MatrixUnit> {
+    (format == WeightFormat::Amx).then(amx::unit_in_use)
+}
+
+/// Returns the weight format with the fastest matmuls on this machine. The format may be less precise
+/// than f32.
 pub fn fastest_format() -> WeightFormat {
     if matrix_unit().is_some() {
         WeightFormat::Amx
-    } else if simd_level() == SimdLevel::Avx512Bf16 {
+    } else {
+        fastest_vector_format()
+    }
+}
+
+/// Does the same as [`fastest_format`], as if the machine had no matrix unit.
+pub fn fastest_vector_format() -> WeightFormat {
+    if simd_level() == SimdLevel::Avx512Bf16 {
         WeightFormat::Bf16
     } else {
         WeightFormat::Blocks

@@ -1,7 +1,7 @@
 use super::{super::levels, lora_gradient::gradient_at, *};
 use crate::blocks::{BLOCK, Bits, Blocks};
 
-pub(super) fn values(n: usize, seed: u32) -> Vec<f32> {
+pub(crate) fn values(n: usize, seed: u32) -> Vec<f32> {
     let mut state = seed.wrapping_mul(2_654_435_761).max(1);
     (0..n)
         .map(|_| {

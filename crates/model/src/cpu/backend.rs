@@ -57,6 +57,9 @@ impl Backend for CpuModel {
     }
 
     fn warnings(&self) -> Vec<String> {
+        if !matmul::is_amx_requested() {
+            return Vec::new();
+        }
         if matmul::matrix_unit().is_some() && self.format != WeightFormat::Amx {
             return vec![format!(
                 "{LEVEL_VARIABLE} selects AMX, which needs weights in bf16, but this model computes in {}; \

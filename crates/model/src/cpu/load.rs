@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use super::{CpuLayer, CpuLinear, CpuMixer, CpuModel, Matrix};
 use crate::{
-    kernels::matmul::{WeightFormat, fastest_format},
+    kernels::matmul::{WeightFormat, fastest_format, fastest_vector_format},
     load::{LinearSpec, Loader, RmsNorm},
     rotary::RotaryEmbedding,
 };
@@ -21,6 +21,8 @@ impl Loader<'_> {
         match self.options.dtype {
             Dtype::F32 => WeightFormat::F32,
             Dtype::Auto if self.weights.is_wide(first) => WeightFormat::F32,
+            // AMX would need the weights in bf16, which takes up to four times the memory of the file.
+            Dtype::Auto if self.weights.is_quantised(first) => fastest_vector_format(),
             Dtype::Auto | Dtype::Bf16 => fastest_format(),
             Dtype::Blocks(_) => WeightFormat::Blocks,
             Dtype::W8A8 => WeightFormat::Int8,

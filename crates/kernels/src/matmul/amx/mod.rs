@@ -8,7 +8,9 @@
 //! - `registers`: the instructions as a trait, and their scalar model; `hardware`: the real ones
 //! - `operands`: x and LoRA's factors, laid out as tiles
 //! - `task`: the division into tasks, the microkernel and the epilogue
+//! - `block`: products of square blocks, for attention
 
+pub(crate) mod block;
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 mod hardware;
 mod operands;
@@ -24,7 +26,10 @@ use std::cell::RefCell;
 pub(super) use self::operands::lines_in_panel;
 pub use self::{
     operands::TiledRows,
-    unit::{AmxUnavailable, MatrixUnit, amx_fallback, has_amx_instructions, matrix_unit},
+    unit::{
+        AmxUnavailable, MatrixUnit, amx_fallback, has_amx_instructions, is_amx_requested,
+        matrix_unit,
+    },
 };
 use self::{
     operands::{SplitFactor, Weights},
@@ -38,6 +43,18 @@ thread_local! {
     static INPUT: RefCell<TiledRows> = RefCell::default();
     static LORA_HIDDEN: RefCell<TiledRows> = RefCell::default();
     static FACTOR: RefCell<SplitFactor> = RefCell::default();
+}
+
+/// Returns the emulation, and also the hardware if this machine has it.
+#[cfg(test)]
+pub(crate) fn units() -> Vec<MatrixUnit> {
+    match unit::enable_amx() {
+        Ok(hardware) => vec![MatrixUnit::Emulated, hardware],
+        Err(AmxUnavailable::NoInstructions | AmxUnavailable::Refused(_)) => {
+            vec![MatrixUnit::Emulated]
+        }
+        Err(error) => panic!("{error}"),
+    }
 }
 
 /// The unit that multiplies AMX weights. The emulation lets any processor do so.

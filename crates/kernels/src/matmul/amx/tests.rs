@@ -1,6 +1,6 @@
 //! Tests of AMX matmuls. They run on the emulation, and also on the hardware if this machine has it.
 
-use super::{unit::enable_amx, *};
+use super::*;
 use crate::{
     bf16::{round, widen},
     matmul::{
@@ -8,16 +8,6 @@ use crate::{
         tests::{bits, values},
     },
 };
-
-fn units() -> Vec<MatrixUnit> {
-    match enable_amx() {
-        Ok(hardware) => vec![MatrixUnit::Emulated, hardware],
-        Err(AmxUnavailable::NoInstructions | AmxUnavailable::Refused(_)) => {
-            vec![MatrixUnit::Emulated]
-        }
-        Err(error) => panic!("{error}"),
-    }
-}
 
 fn rounded(value: f32) -> f32 {
     widen(round(value))

@@ -1,5 +1,5 @@
-//! Chooses whether matmuls use AMX, its emulation or neither. AMX is used only if
-//! [`LEVEL_VARIABLE`] asks for it, because its speed in Tina hasn't been measured.
+//! Chooses whether matmuls use AMX, its emulation or neither. AMX is used wherever it works, unless
+//! [`LEVEL_VARIABLE`] names other instructions.
 
 use std::{io, sync::OnceLock};
 
@@ -33,16 +33,27 @@ pub enum AmxUnavailable {
 
 type Choice = Result<Option<MatrixUnit>, AmxUnavailable>;
 
-/// Returns the matrix unit that [`LEVEL_VARIABLE`] has selected, if it can be used.
+/// Returns the matrix unit of this process, if it has one.
 pub fn matrix_unit() -> Option<MatrixUnit> {
     *choice().as_ref().ok()?
 }
 
-/// Returns a warning if AMX was selected, but Tina fell back to vector instructions.
+/// Whether [`LEVEL_VARIABLE`] asks for a matrix unit by name.
+pub fn is_amx_requested() -> bool {
+    std::env::var(LEVEL_VARIABLE).is_ok_and(|name| name == AMX || name == AMX_EMULATED)
+}
+
+/// Returns a warning if AMX was requested or the processor has it, but Tina fell back to vector
+/// instructions.
 pub fn amx_fallback() -> Option<String> {
     let reason = choice().as_ref().err()?;
+    let expectation = if is_amx_requested() {
+        format!("{LEVEL_VARIABLE}={AMX} is set")
+    } else {
+        "this processor has a matrix unit".to_owned()
+    };
     Some(format!(
-        "{LEVEL_VARIABLE}={AMX} is set, but AMX isn't used, because {reason}; matmuls use vector instructions instead"
+        "{expectation}, but AMX isn't used, because {reason}; matmuls use vector instructions instead"
     ))
 }
 
@@ -53,11 +64,14 @@ pub fn has_amx_instructions() -> bool {
 
 fn choice() -> &'static Choice {
     static CHOICE: OnceLock<Choice> = OnceLock::new();
-    CHOICE.get_or_init(|| match std::env::var(LEVEL_VARIABLE).as_deref() {
-        Ok(AMX) => enable_amx().map(Some),
-        Ok(AMX_EMULATED) => Ok(Some(MatrixUnit::Emulated)),
-        _ => Ok(None),
-    })
+    CHOICE.get_or_init(
+        || match std::env::var(LEVEL_VARIABLE).unwrap_or_default().as_str() {
+            AMX => enable_amx().map(Some),
+            AMX_EMULATED => Ok(Some(MatrixUnit::Emulated)),
+            "" if has_instructions() => enable_amx().map(Some),
+            _ => Ok(None),
+        },
+    )
 }
 
 /// Returns the hardware unit, once it is allowed and has passed its self-test.

@@ -6,7 +6,7 @@ use crate::cpu::{
 };
 use crate::kernels::{
     attention::{self, AttentionRows},
-    matmul::Addend,
+    matmul::{self, Addend},
     memory::resize_buffer,
     rows,
 };
@@ -94,7 +94,8 @@ impl LayerBackward<'_> {
             window: attention.window,
         };
         let gradients = [&mut back.q, &mut back.k, &mut back.v].map(|d| &mut d[..]);
-        attention::backward(rows, result, &a.stats, &back.attn_output, gradients);
+        let unit = matmul::unit_of(self.model.format);
+        attention::backward(unit, rows, result, &a.stats, &back.attn_output, gradients);
         self.projections(attention, w)
     }
 
