@@ -64,6 +64,7 @@ pub(crate) fn measure(tokens: usize) -> Value {
         "milliseconds": 1e3 * median,
         "milliseconds_multiply_adds": work as f64 / median,
         "peak_mib": peak_mib("self"),
-        "numerics": "f32",
+        // With AMX the two passes use different instructions, so no single peak applies.
+        "numerics": if matrix_unit().is_some() { "mixed" } else { "f32" },
     })
 }

@@ -112,6 +112,8 @@ pub(super) struct Strip {
     pub(super) keys: Range<usize>,
     /// The position of the first key in its sequence.
     pub(super) first: usize,
+    /// The row of the prefix tree's first token.
+    pub(super) root: usize,
     /// The query rows that attend to the keys in this range.
     pub(super) seen_by: Vec<SeenBy>,
 }
@@ -134,10 +136,10 @@ impl SeenBy {
         (self.position + row - self.rows.start + 1).saturating_sub(window)
     }
 
-    /// Drops the rows whose sliding window contains none of the first `keys` keys.
-    fn within(mut self, keys: usize, window: usize) -> Option<Self> {
+    /// Drops the rows whose sliding window contains none of the keys that they could attend to.
+    fn within(mut self, window: usize) -> Option<Self> {
         let rows = window
-            .saturating_add(keys - 1)
+            .saturating_add(self.most - 1)
             .saturating_sub(self.position);
         self.rows.end = self.rows.end.min(self.rows.start.saturating_add(rows));
         (!self.rows.is_empty()).then_some(self)
@@ -179,8 +181,9 @@ fn tree_strips(tree: &[Segment], window: usize) -> Vec<Strip> {
             strips.push(Strip {
                 keys: start..start + n,
                 first: at,
+                root: tree[0].start,
                 seen_by: (seen_by.into_iter())
-                    .filter_map(|rows| rows.within(n, window))
+                    .filter_map(|rows| rows.within(window))
                     .collect(),
             });
         }

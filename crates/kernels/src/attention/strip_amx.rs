@@ -5,6 +5,10 @@
 //! The forward pass computes scores in f32, and the weights are recomputed from its statistics. Scores
 //! reach thousands in some models, where an error of bf16's size would change a weight many times over.
 //! So queries and keys are each split into rounded values and remainders, and a score has three products.
+//!
+//! Such scores come from a bias that all keys share, which would also multiply the rounding errors in
+//! the gradients of queries. The gradients of a row's scores sum to zero, so subtracting one vector
+//! from all keys doesn't change the gradient of its query. We subtract the sequence's first key.
 
 use std::{cell::RefCell, ops::Range};
 
@@ -66,7 +70,7 @@ struct Buffers {
     v_transposed: Grid<Right>,
     d_k: Grid<Block>,
     d_v: Grid<Block>,
-    /// This is indexed by part and by block of keys.
+    /// The keys minus the sequence's first, indexed by part and by block of keys.
     k: Grid<Right>,
 
     /// The current query rows.
@@ -180,6 +184,19 @@ fn fill<'a, V: Lanes>(block: &mut Block, mut rows: impl Iterator<Item = &'a [f32
     }
 }
 
+/// Subtracts up to 32 values from the start of each row of a block.
+#[inline(always)]
+fn subtract_from_rows<V: Lanes>(block: &mut Block, values: &[f32]) {
+    let mut padded = [[0.0; LANES]; 2];
+    padded.as_flattened_mut()[..values.len()].copy_from_slice(values);
+    for r in 0..BLOCK_SIDE {
+        for (half, values) in padded.iter().enumerate() {
+            let vector = block.vector_mut(r, half);
+            *vector = load::<V>(vector).sub(load(values)).array();
+        }
+    }
+}
+
 /// Writes `scale` times the start of a block's row to `to`, or adds it.
 #[inline(always)]
 fn write_row<V: Lanes>(block: &Block, row: usize, scale: f32, output: Output, to: &mut [f32]) {
@@ -243,6 +260,8 @@ impl StripBackward<'_> {
         let (call, strip, key_head) = (self.call, self.strip, self.key_head);
         let (parts, key_blocks) = (self.parts(), self.key_blocks());
         let (b, [block, transposed]) = (&mut *self.buffers, &mut self.scratch);
+        let first_key =
+            &call.rows.k[strip.root * call.heads.key_row() + key_head * call.heads.width..];
         for keys in 0..key_blocks {
             for part in 0..parts {
                 let columns = block_range(part, call.heads.width);
@@ -251,11 +270,12 @@ impl StripBackward<'_> {
 
                 let k = starts.clone().map(|at| &call.rows.k[at..][columns.clone()]);
                 fill::<V>(block, k, 1.0);
-                block.round_to_right::<V>(b.k.at(part, keys));
                 block.transpose::<V>(transposed);
                 transposed.round_to_right::<V>(b.k_transposed.at(keys, part));
                 transposed.keep_remainders::<V>();
                 transposed.round_to_right::<V>(b.k_remainders.at(keys, part));
+                subtract_from_rows::<V>(block, &first_key[columns.clone()]);
+                block.round_to_right::<V>(b.k.at(part, keys));
 
                 let v = starts.map(|at| &call.rows.v[at..][columns.clone()]);
                 fill::<V>(block, v, 1.0);

@@ -62,7 +62,7 @@ fn gradients_are_those_in_f32_to_the_precision_of_bf16_however_they_are_shared_o
 }
 
 #[test]
-fn large_biases_of_queries_and_keys_leave_the_attention_weights_right() {
+fn large_biases_of_queries_and_keys_leave_the_gradients_right() {
     // Every score is about 2,000, where bf16 has a spacing of 8.
     let (heads, segments) = (shape(2, 1, 128), [own(0, 100)]);
     let mut x = random_inputs(heads, 100, NO_WINDOW);
@@ -70,14 +70,30 @@ fn large_biases_of_queries_and_keys_leave_the_attention_weights_right() {
     x.k.chunks_mut(heads.width)
         .for_each(|k| k[5] = 300.0 + k[5] / 10.0);
     let probe = values(x.q.len(), 4);
+    assert_close_to_f32(&x, heads, &segments, &probe);
+}
 
-    // The gradient of the values is the attention weights times the probe.
+#[test]
+fn a_branch_may_leave_its_prefix_behind_its_window() {
+    let branch = Segment {
+        start: 200,
+        len: 200,
+        prefix: vec![(0, 10)],
+    };
+    let heads = shape(2, 1, 16);
+    let x = random_inputs(heads, 400, 70);
+    assert_close_to_f32(&x, heads, &[own(0, 200), branch], &values(x.q.len(), 4));
+}
+
+fn assert_close_to_f32(x: &Inputs, heads: Heads, segments: &[Segment], probe: &[f32]) {
     let how = (simd_level(), 1);
-    let [_, _, want] = gradients(&x, heads, &segments, &probe, how);
+    let want = gradients(x, heads, segments, probe, how);
     for unit in units() {
-        let [_, _, got] = gradients_on(Some(unit), &x, heads, &segments, &probe, how);
-        let error = relative_error(&got, &want);
-        assert!(error < 0.01, "{unit:?}: {error}");
+        let got = gradients_on(Some(unit), x, heads, segments, probe, how);
+        for (name, (got, want)) in ["q", "k", "v"].iter().zip(got.iter().zip(&want)) {
+            let error = relative_error(got, want);
+            assert!(error < 0.01, "{unit:?}, {name}: {error}");
+        }
     }
 }
 
