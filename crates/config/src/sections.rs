@@ -89,11 +89,11 @@ section! {
         source: String;
         /// Data type of the base weights, in memory and in matmuls (accumulation is in f32).
         /// `auto`: bf16, or f32 on a CPU if the model is stored in f32 or f16. A CPU without bf16
-        /// instructions uses integers of at least as many bits instead, and keeps a quantized model
-        /// quantized. `q8_0`, `q4_1` and `q4_0` are GGUF's quantization formats, with 8, 5 and 4.5
+        /// instructions uses integers of at least as many bits instead. It keeps a quantized model
+        /// quantized, and so does a CPU with AMX. `q8_0`, `q4_1` and `q4_0` are GGUF's quantization formats, with 8, 5 and 4.5
         /// bits per weight, for GPUs with little memory; the weights are quantized when they are
         /// loaded. `w8a8` quantizes both weights and activations to 8 bits, which is faster on a CPU with VNNI
-        /// instructions; GPUs don't support it.
+        /// instructions but no AMX; GPUs don't support it.
         dtype: Dtype = Dtype::Auto;
         /// `torch` moves the learner, its ranks and the listed workers to the PyTorch backend, each on
         /// the hardware that the config names: `cuda:1` becomes `torch:cuda:1`. `auto`: the name of
