@@ -299,13 +299,23 @@ impl LearnerRun {
         })
     }
 
-    /// Describes unusable checkpoints and the GPU's fallbacks. It is empty if there are neither.
+    /// Describes unusable checkpoints, the device's fallbacks, and a limit that rounding disturbs. It is
+    /// empty if there are none.
     fn warning(&self) -> String {
         let mut warnings = vec![self.model.decoder.device_warning()];
         if !self.fallback.is_empty() {
             let (reason, step) = (&self.fallback, self.version.step);
             warnings.push(format!(
                 "{reason}; the steps after {step} are replayed from the journal"
+            ));
+        }
+        let numerics = self.model.decoder.numerics();
+        let limit = self.model.settings.train.learner.max_policy_change;
+        if limit.is_some() && numerics.contains("bf16") {
+            warnings.push(format!(
+                "the learner computes in {numerics}, whose rounding can count as a policy change of a few \
+                 hundredths, so a learner.max_policy_change of that size shrinks even small updates; to \
+                 avoid that, set model.dtype = \"f32\", or TINA_CPU=avx512 on a CPU"
             ));
         }
         warnings.retain(|warning| !warning.is_empty());

@@ -63,3 +63,18 @@ fn a_run_warns_if_its_weights_cannot_use_amx() {
     let advice = r#"computes in f32; set model.dtype = "bf16" to use AMX"#;
     assert!(messages.contains(advice), "{messages}");
 }
+
+#[test]
+fn a_run_warns_if_rounding_in_bf16_counts_against_its_limit_of_policy_change() {
+    let bench = Bench::new();
+    for dtype in ["bf16", "f32"] {
+        let weights = format!("model.dtype={dtype}");
+        let settings = ["run.steps=1", "learner.max_policy_change=0.03", &weights];
+        let arguments: Vec<&str> = settings.iter().flat_map(|key| ["--set", key]).collect();
+        let up = bench.up_with(dtype, &arguments, &[("TINA_CPU", "amx-emulated")]);
+        up.finish().summary();
+        let messages = log(&bench, dtype);
+        let warns = messages.contains("can count as a policy change");
+        assert_eq!(warns, dtype == "bf16", "{messages}");
+    }
+}
