@@ -82,6 +82,8 @@ TABLES = {
     "forecast": Benchmark(dry_runs.measure_forecast, (dry_runs.DATASET,)),
     "paper_shape": Benchmark(paper_shape.measure),
     "gsm8k_race": Benchmark(gsm8k_race.measure, (gsm8k_race.DATASET,)),
+    "paper_shape_amx": Benchmark(paper_shape.measure),
+    "gsm8k_race_amx": Benchmark(gsm8k_race.measure, (gsm8k_race.DATASET,)),
     "trl_race": Benchmark(trl_race.measure),
     "trl_race_sft": Benchmark(trl_race.measure_sft, (gradient_filter.DATASET,)),
     "torch_race": Benchmark(torch_race.measure),
@@ -110,10 +112,12 @@ TABLES = {
 TABLES_THAT_NEED_PYTHON = {
     "code_reward",
     "gsm8k_race",
+    "gsm8k_race_amx",
     "gym_tasks",
     "learning_untuned",
     "linear_classifier",
     "paper_shape",
+    "paper_shape_amx",
     "tasks",
     "token_limit",
     "torch_race",
@@ -153,6 +157,12 @@ def claim_folder(folder: Path, provenance: Provenance) -> None:
         sys.exit(f"{folder} has runs from {origin}. Use an empty --out, or --commit if the binary is still that one.")
 
 
+def suits_processor(name: str) -> bool:
+    """Whether this processor can measure a table. Those that end in `_amx` need that matrix unit."""
+    processor = Path("/proc/cpuinfo")
+    return not name.endswith("_amx") or (processor.exists() and "amx_bf16" in processor.read_text())
+
+
 def problems(names: list[str], options: argparse.Namespace) -> list[str]:
     """Lists what is missing for these tables, so that the command doesn't fail after hours."""
     found = [f"there is no table {name}; the tables are {', '.join(TABLES)}" for name in names if name not in TABLES]
@@ -160,10 +170,11 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if options.profile is None:
         found.append(f"the folder of {options.tina} doesn't tell its Cargo profile; --profile names it")
-    if {"throughput", "paper_shape"} & set(names) and not shutil.which(options.llama):
+    if {"throughput", "paper_shape", "paper_shape_amx"} & set(names) and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
     if TABLES_THAT_NEED_PYTHON & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
+    found += [f"{name} needs a processor with amx_bf16" for name in names if not suits_processor(name)]
     for name in filter(TABLES.__contains__, names):
         missing = [file for file in TABLES[name].datasets if not (options.data / file).exists()]
         found += [f"{options.data / file} is missing; --data names its folder" for file in missing]
@@ -182,7 +193,7 @@ def main() -> None:
     parser.add_argument("--python", type=Path, default=Path("venv/bin/python"), help="a Python that has the baselines")
     options = parser.parse_args()
     options.profile = options.profile or PROFILE_BY_FOLDER.get(options.tina.resolve().parent.name)
-    names = options.tables or list(TABLES)
+    names = options.tables or list(filter(suits_processor, TABLES))
     if found := problems(names, options):
         parser.error("\n".join(found))
 
