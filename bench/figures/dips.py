@@ -52,6 +52,7 @@ def variants(learning_rate: float, steps: int) -> dict[str, dict[str, object]]:
         "warm-up over half the run": {"learner.lr": learning_rate, "learner.warmup_steps": steps // 2},
         "a third of the learning rate": {"learner.lr": f"{learning_rate / 3:.1e}"},
         # The limit can't be combined with `w8a8`, which the letters use otherwise.
+        # Rounding in bf16 is as large as the limit, so set TINA_CPU=avx512 on a processor that has bf16.
         "`max_policy_change = 0.03`": {
             "learner.lr": learning_rate,
             "learner.max_policy_change": 0.03,

@@ -124,6 +124,7 @@ TABLES_THAT_NEED_PYTHON = {
     "trl_race",
     "trl_race_sft",
 }
+TABLES_WITHOUT_AMX = {"gsm8k_race", "paper_shape", "throughput", "trl_race", "trl_race_sft"}
 # These run tests of the checkout, whatever --tina names.
 TABLES_OF_THE_CHECKOUT = {"layouts", "trl_replay", "verifier"}
 PROFILE_BY_FOLDER = {"debug": "dev", "debugging": "debugging", "release": "release", "dist": "dist"}
@@ -157,10 +158,16 @@ def claim_folder(folder: Path, provenance: Provenance) -> None:
         sys.exit(f"{folder} has runs from {origin}. Use an empty --out, or --commit if the binary is still that one.")
 
 
-def suits_processor(name: str) -> bool:
-    """Whether this processor can measure a table. Those that end in `_amx` need that matrix unit."""
+def has_amx() -> bool:
     processor = Path("/proc/cpuinfo")
-    return not name.endswith("_amx") or (processor.exists() and "amx_bf16" in processor.read_text())
+    return processor.exists() and "amx_bf16" in processor.read_text() and os.environ.get("TINA_CPU", "") in ("", "amx")
+
+
+def suits_processor(name: str) -> bool:
+    """Whether this processor computes in the arithmetic that the text around a table names."""
+    if name.endswith("_amx"):
+        return has_amx()
+    return name not in TABLES_WITHOUT_AMX or not has_amx()
 
 
 def problems(names: list[str], options: argparse.Namespace) -> list[str]:
@@ -174,7 +181,8 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.llama} is missing; --llama names it")
     if TABLES_THAT_NEED_PYTHON & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
-    found += [f"{name} needs a processor with amx_bf16" for name in names if not suits_processor(name)]
+    needed = "without" if has_amx() else "with"
+    found += [f"{name} needs a processor {needed} AMX" for name in names if not suits_processor(name)]
     for name in filter(TABLES.__contains__, names):
         missing = [file for file in TABLES[name].datasets if not (options.data / file).exists()]
         found += [f"{options.data / file} is missing; --data names its folder" for file in missing]

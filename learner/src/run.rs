@@ -309,16 +309,29 @@ impl LearnerRun {
                 "{reason}; the steps after {step} are replayed from the journal"
             ));
         }
-        let numerics = self.model.decoder.numerics();
-        let limit = self.model.settings.train.learner.max_policy_change;
-        if limit.is_some() && numerics.contains("bf16") {
-            warnings.push(format!(
-                "the learner computes in {numerics}, whose rounding can count as a policy change of a few \
-                 hundredths, so a learner.max_policy_change of that size shrinks even small updates; to \
-                 avoid that, set model.dtype = \"f32\", or TINA_CPU=avx512 on a CPU"
-            ));
+        let learner = &self.model.settings.train.learner;
+        if learner.max_policy_change.is_some() {
+            warnings.extend(rounding_warning(&self.model.decoder.numerics()));
         }
         warnings.retain(|warning| !warning.is_empty());
         warnings.join("; ")
     }
+}
+
+/// Warns if these numerics round so coarsely that a limit on the policy change would measure rounding.
+fn rounding_warning(numerics: &str) -> Option<String> {
+    // A GPU multiplies in bf16 whatever the type of its weights, and has no other arithmetic.
+    let remedy = if numerics.starts_with("cuda") {
+        "keep the limit well above that"
+    } else if !numerics.contains("bf16") {
+        return None;
+    } else if numerics.starts_with("cpu") {
+        "set TINA_CPU=avx512 or model.dtype = \"f32\" to avoid that"
+    } else {
+        "set model.dtype = \"f32\" to avoid that"
+    };
+    Some(format!(
+        "the learner computes in {numerics}, whose rounding can count as a policy change of a few \
+         hundredths, so a learner.max_policy_change of that size shrinks even small updates; {remedy}"
+    ))
 }

@@ -28,21 +28,35 @@ struct Outputs {
     gradients: Vec<Vec<f32>>,
 }
 
-pub(super) fn run(
-    bench: &Bench<'_>,
-    report: &mut GpuReport,
-    name: &str,
-    (model, dtype): (&ModelConfig, Dtype),
-) -> Result<()> {
-    let weights = MapWeights::random(model, 1)?;
-    let load = |device: &Device| {
+/// Loads the same random weights on the CPU and on the GPU. Unless they are quantized, the CPU computes
+/// in f32, because its own rounding in bf16 would count as an error of the GPU.
+fn load_on_both(model: &ModelConfig, dtype: Dtype, gpu: &Device) -> Result<(Decoder, Decoder)> {
+    let mut weights = MapWeights::random(model, 1)?;
+    for tensor in weights.0.values_mut() {
+        *tensor = tensor.to_dtype(candle_core::DType::BF16)?;
+    }
+    let load = |device: &Device, dtype| {
         let options = LoadOptions {
             dtype,
             ..LoadOptions::for_training(device.clone())
         };
         Decoder::load(model, &weights, &options)
     };
-    let (cpu, gpu) = (load(&Device::Cpu)?, load(&bench.device)?);
+
+    let reference = match dtype {
+        Dtype::Blocks(_) => dtype,
+        _ => Dtype::F32,
+    };
+    Ok((load(&Device::Cpu, reference)?, load(gpu, dtype)?))
+}
+
+pub(super) fn run(
+    bench: &Bench<'_>,
+    report: &mut GpuReport,
+    name: &str,
+    (model, dtype): (&ModelConfig, Dtype),
+) -> Result<()> {
+    let (cpu, gpu) = load_on_both(model, dtype, &bench.device)?;
     let adapter = Adapter::random(4, model, 3)?;
     let (prompt, times) = SIZES[usize::from(bench.args.quick)];
     let compute = |decoder: &Decoder| compute(decoder, &adapter, prompt);
