@@ -306,7 +306,9 @@ impl World {
             return;
         };
         let (source, target) = (format!("runs/{from}"), format!("runs/{to}"));
-        if self.runs.insert(to, run).is_some() {
+        self.runs.insert(to, run);
+        // A start that was refused leaves a folder too, with its log.
+        if self.bench.path(&target).exists() {
             fs::remove_dir_all(self.bench.path(&target)).unwrap();
         }
         if matches!(operation, Operation::Copy) {
