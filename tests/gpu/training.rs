@@ -28,13 +28,14 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
     let steps: u64 = std::env::var("TINA_GPU_STEPS").map_or(4, |steps| steps.parse().unwrap());
     let stops = (1..steps).step_by(steps.div_ceil(40) as usize);
     let bench = Bench::new();
+    // A policy that has mastered the task has no gradient, so a longer run must learn more slowly.
+    let lr = format!("learner.lr={}", f64::min(1e-4, 1e-2 / steps as f64));
     let steps = format!("run.steps={steps}");
     let learner = [
         &steps,
         "eval.problems=0",
         "learner.device=cuda:0",
-        // A low learning rate keeps the gradient nonzero until the last step.
-        "learner.lr=1e-4",
+        &lr,
         "sampling.max_tokens=4",
         // Each of the three workers gets one group.
         "algorithm.prompts_per_step=3",
