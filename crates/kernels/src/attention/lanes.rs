@@ -281,6 +281,17 @@ mod x86 {
 
     use super::{LANES, Lanes, f16};
 
+    /// Calls `function` through a pointer that the compiler can't see through, so that it is never inlined.
+    /// rustc ignores `#[inline(never)]` on a function that has more target features than its caller.
+    ///
+    /// # Safety
+    /// The processor must have the target features of `function`.
+    #[inline(always)]
+    unsafe fn call_indirectly<T>(function: unsafe fn(T), argument: T) {
+        // SAFETY: the caller guarantees the target features.
+        unsafe { std::hint::black_box(function)(argument) }
+    }
+
     /// Sixteen floats with AVX-512 F.
     #[derive(Clone, Copy)]
     pub(crate) struct Avx512(pub(crate) __m512);
@@ -288,13 +299,12 @@ mod x86 {
     impl Lanes for Avx512 {
         #[inline(always)]
         fn outline(body: impl FnOnce()) {
-            #[inline(never)]
             #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
             fn call(body: impl FnOnce()) {
                 body();
             }
             // SAFETY: the operations of `Lanes` are called only on a processor that has these features.
-            unsafe { call(body) }
+            unsafe { call_indirectly(call, body) }
         }
         #[inline(always)]
         fn splat(x: f32) -> Self {
@@ -454,13 +464,12 @@ mod x86 {
     impl Lanes for Avx2 {
         #[inline(always)]
         fn outline(body: impl FnOnce()) {
-            #[inline(never)]
             #[target_feature(enable = "avx2,fma,f16c")]
             fn call(body: impl FnOnce()) {
                 body();
             }
             // SAFETY: the operations of `Lanes` are called only on a processor that has these features.
-            unsafe { call(body) }
+            unsafe { call_indirectly(call, body) }
         }
         #[inline(always)]
         unsafe fn load_f16(at: *const f16) -> Self {
