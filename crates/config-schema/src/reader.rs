@@ -3,7 +3,7 @@
 use std::{collections::HashMap, iter::successors};
 
 use crate::{
-    FromNode, Validator,
+    FromNode, KeyInfo, Validator,
     tree::{Entry, Location, Node, Tree},
 };
 
@@ -23,7 +23,7 @@ pub struct ConfigReader {
     pub errors: Vec<KeyError>,
     places: HashMap<String, Location>,
     /// The keys of every section, for the hint that a key belongs in another section.
-    known: Vec<(&'static str, Vec<&'static str>)>,
+    known: &'static [(&'static str, KeyInfo)],
     /// Translates a setting's name in another trainer, such as TRL, into the equivalent Tina config
     /// key.
     ours: fn(&str) -> Option<&'static str>,
@@ -31,7 +31,7 @@ pub struct ConfigReader {
 
 impl ConfigReader {
     pub fn new(
-        known: Vec<(&'static str, Vec<&'static str>)>,
+        known: &'static [(&'static str, KeyInfo)],
         ours: fn(&str) -> Option<&'static str>,
     ) -> Self {
         Self {
@@ -89,7 +89,7 @@ impl ConfigReader {
     pub fn is_known_key(&self, section: &str, key: &str) -> bool {
         self.known
             .iter()
-            .any(|(name, keys)| *name == section && keys.contains(&key))
+            .any(|(name, known)| *name == section && known.name == key)
     }
 
     /// Reports an unknown key in the table at `path`, whose valid keys are `keys`.
@@ -109,7 +109,7 @@ impl ConfigReader {
         let elsewhere = self
             .known
             .iter()
-            .find(|(section, keys)| *section != path && keys.contains(&key));
+            .find(|(section, known)| *section != path && known.name == key);
         if let Some((section, _)) = elsewhere {
             return format!("; there is `{section}.{key}`");
         }

@@ -27,7 +27,7 @@ const SECTION_ALIASES: [Alias; 1] = [Alias {
     documented: "sft",
 }];
 
-pub(crate) static ALIASES: LazyLock<BTreeSet<Alias>> = LazyLock::new(|| {
+pub(crate) static ALIASES: LazyLock<Vec<Alias>> = LazyLock::new(|| {
     let mut aliases = BTreeSet::from(SECTION_ALIASES);
     for (section, key) in RunConfig::schema() {
         if key.stored_name != key.name {
@@ -38,7 +38,7 @@ pub(crate) static ALIASES: LazyLock<BTreeSet<Alias>> = LazyLock::new(|| {
             });
         }
     }
-    aliases
+    Vec::from_iter(aliases)
 });
 
 #[derive(Clone, Copy, Debug)]

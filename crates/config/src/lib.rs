@@ -278,11 +278,7 @@ impl RunConfig {
 
     /// Creates a reader that knows the keys of every section and of every kind of reward.
     fn reader() -> ConfigReader {
-        let rewards = Reward::kinds().map(|(_, info)| ("reward", info));
-        let known = Self::sections().into_iter().chain(rewards);
-        let names = |info: SectionInfo| info.keys.iter().map(|key| key.name).collect();
-        let known = known.map(|(section, info)| (section, names(info)));
-        ConfigReader::new(known.collect(), foreign::equivalent_key)
+        ConfigReader::new(Self::schema(), foreign::equivalent_key)
     }
 
     /// Reads a complete config that another process of the run, or an earlier release, serialized

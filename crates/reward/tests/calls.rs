@@ -75,7 +75,7 @@ fn table(case: &Value) -> Option<String> {
 /// Parses and validates a `[[reward]]` table.
 fn reward(table: &str) -> TestResult<Reward> {
     let node = tree::parse(table, 0).map_err(|(_, message)| message)?;
-    let mut reader = ConfigReader::new(Vec::new(), |_| None);
+    let mut reader = ConfigReader::new(&[], |_| None);
     let reward = Reward::read(&node, "reward", &mut reader);
     let invalid_key = reward
         .as_ref()
