@@ -88,10 +88,16 @@ impl Samples {
         asked.completion = Some(completion);
         let lengths = self.completions().map(|completion| completion.tokens.len());
         let (mut count, mut tokens) = lengths.fold((0, 0), |(n, sum), own| (n + 1, sum + own));
+        let is_full = |count, tokens| count > MAX_COMPLETIONS || (tokens > MAX_TOKENS && count > 1);
+        if !is_full(count, tokens) {
+            return 0;
+        }
+
         let before = count;
         self.0.retain(|_, asked| {
-            let is_surplus = count > MAX_COMPLETIONS || (tokens > MAX_TOKENS && count > 1);
-            if is_surplus && let Some(completion) = &asked.completion {
+            if is_full(count, tokens)
+                && let Some(completion) = &asked.completion
+            {
                 count -= 1;
                 tokens -= completion.tokens.len();
                 return false;
