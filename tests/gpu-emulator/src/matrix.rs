@@ -68,10 +68,11 @@ impl Warp {
         }
         // A spoiled instruction drops its second half of the terms.
         let terms = if self.defect.is_some() { 8 } else { 16 };
-        for (row, sums) in left.iter().zip(&mut sums) {
-            for (value, column) in row.iter().zip(&right).take(terms) {
+        // The rows don't depend on each other, so the processor overlaps their additions.
+        for (k, column) in right.iter().enumerate().take(terms) {
+            for (row, sums) in left.iter().zip(&mut sums) {
                 for (sum, other) in sums.iter_mut().zip(column) {
-                    *sum += value * other;
+                    *sum += row[k] * other;
                 }
             }
         }
