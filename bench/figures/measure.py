@@ -181,8 +181,8 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.llama} is missing; --llama names it")
     if TABLES_THAT_NEED_PYTHON & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
-    needed = "without" if has_amx() else "with"
-    found += [f"{name} needs a processor {needed} AMX" for name in names if not suits_processor(name)]
+    needed = "without AMX, or TINA_CPU=avx512" if has_amx() else "with AMX, and TINA_CPU unset"
+    found += [f"{name} needs a processor {needed}" for name in names if not suits_processor(name)]
     for name in filter(TABLES.__contains__, names):
         missing = [file for file in TABLES[name].datasets if not (options.data / file).exists()]
         found += [f"{options.data / file} is missing; --data names its folder" for file in missing]

@@ -113,7 +113,7 @@ fn for_each_panel(lines: &mut [Line], panel_lines: usize, f: impl Fn(usize, &mut
 }
 
 /// Writes up to 16 rows of x to their tiles, and pads the last tile's lines with zeros. It finishes one
-/// tile before the next, because scattered writes took several times as long.
+/// tile before the next, because scattered writes take about twice as long.
 #[inline(always)]
 fn write_rows<T: Copy + Default>(
     x: &[T],
