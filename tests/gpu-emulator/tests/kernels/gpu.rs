@@ -1,9 +1,13 @@
 //! Fixtures for the kernel tests: device memory, kernel parameters and test data.
 
+use std::sync::LazyLock;
+
 use half::bf16;
 use tina_gpu_emulator::{Launch, Memory, Module, run};
 
 const KERNELS: &str = include_str!("../../../../crates/model/src/cuda/kernels.ptx");
+/// All tests share the parsed kernels, because parsing takes longer than most launches.
+static MODULE: LazyLock<Module> = LazyLock::new(|| Module::new(KERNELS).unwrap());
 /// `SLICE` is the number of columns of x that one thread block processes, and the next constant is
 /// the number of rows.
 const SLICE: usize = 256;
@@ -56,18 +60,13 @@ impl Parameters {
 pub(crate) struct Gpu {
     memory: Memory,
     stream: usize,
-    module: Module,
 }
 
 impl Gpu {
     pub(crate) fn new() -> Self {
         let mut memory = Memory::default();
         let stream = memory.streams.create();
-        Self {
-            memory,
-            stream,
-            module: Module::new(KERNELS).unwrap(),
-        }
+        Self { memory, stream }
     }
 
     /// Allocates device memory and fills it with these values.
@@ -107,7 +106,7 @@ impl Gpu {
         threads: u32,
         parameters: Parameters,
     ) {
-        let kernel = self.module.kernel(name).unwrap();
+        let kernel = MODULE.kernel(name).unwrap();
         let grid = grid.map(|blocks| blocks as u32);
         let launch = Launch {
             grid,
