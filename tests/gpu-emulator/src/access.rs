@@ -1,10 +1,10 @@
 //! A warp's loads, stores, atomics and copies ("Data Movement and Conversion Instructions").
 
+use crate::coalescing::{Span, for_each_span};
 use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::aligned;
 use crate::ptx::{Access, Address, Atomic, CopyAsync, Reduction, Register, SHARED_WINDOW, Space};
-use crate::registers::{Row, lanes};
-use crate::shared::Accessor;
+use crate::registers::{LANES, Lane, Row, lanes};
 use crate::spoil::Defect;
 use crate::warp::{Block, Copy, Warp};
 
@@ -20,46 +20,44 @@ fn resolve(space: Space, address: u64) -> (Space, u64) {
 }
 
 impl Block<'_> {
-    fn fetch<const N: usize>(&mut self, space: Space, address: u64, who: Accessor) -> Result<u128> {
-        let value: [u8; N] = match resolve(space, address) {
-            (Space::Parameter, address) => {
-                let bytes = self.parameters.get(address as usize..address as usize + N);
-                let outside = || {
-                    Fault::new(
-                        FaultKind::OutOfBounds,
-                        "read past the last kernel parameter",
-                    )
-                };
-                bytes
-                    .and_then(|bytes| bytes.try_into().ok())
-                    .ok_or_else(outside)?
-            }
-            (Space::Shared, address) => self.shared.load(address, who)?,
-            (Space::Constant, address) => {
-                self.memory.check_constant(address)?;
-                self.memory.load(address)?
-            }
-            (_, address) => self.memory.load(address)?,
-        };
-        let mut wide = [0; 16];
-        wide[..N].copy_from_slice(&value);
-        Ok(u128::from_le_bytes(wide))
+    /// Returns the bytes that lanes load from global memory or from the kernel's parameters.
+    fn fetch(&mut self, space: Space, span: Span) -> Result<&[u8]> {
+        if space == Space::Parameter {
+            let bytes = self.parameters.get(span.address as usize..);
+            let outside = || {
+                Fault::new(
+                    FaultKind::OutOfBounds,
+                    "read past the last kernel parameter",
+                )
+            };
+            let bytes = bytes.and_then(|bytes| bytes.get(..span.len()));
+            return bytes.ok_or_else(outside);
+        }
+        if space == Space::Constant {
+            self.memory.check_constant(span)?;
+        }
+        self.memory.load(span)
     }
+}
 
-    fn put<const N: usize>(
-        &mut self,
-        space: Space,
-        address: u64,
-        value: u128,
-        who: Accessor,
-    ) -> Result<()> {
-        let mut bytes = [0; N];
-        bytes.copy_from_slice(&value.to_le_bytes()[..N]);
-        match resolve(space, address) {
-            (Space::Shared, address) => self.shared.store(address, bytes, who),
-            (_, address) => self.memory.store(address, bytes),
+/// The bytes that each lane loads or stores, padded to the largest access.
+type LaneBytes = [[u8; 16]; LANES];
+
+/// Returns the `size` bytes at `offset` of each lane as a number. They are a whole element of a
+/// vector, so they lie within one half of the lane's bytes.
+fn elements(all: &LaneBytes, offset: usize, size: usize, signed: bool) -> [u64; LANES] {
+    let unused = 64 - 8 * size;
+    let mut values = [0; LANES];
+    for (value, bytes) in values.iter_mut().zip(all) {
+        let half = u64::from_le_bytes(bytes.as_chunks().0[offset / 8]);
+        *value = half >> (8 * (offset % 8)) << unused >> unused;
+    }
+    if signed {
+        for value in &mut values {
+            *value = ((*value << unused) as i64 >> unused) as u64;
         }
     }
+    values
 }
 
 /// Combines two values, for atomics and `redux.sync`.
@@ -95,11 +93,28 @@ impl Warp {
     /// Returns the address that a lane reads from.
     fn source(&self, address: &Address, lane: usize, active: u32) -> u64 {
         if self.defect == Some(Defect::NextWord) {
-            return self.address(address, lane) + 4;
+            return self.address(address, lane).wrapping_add(4);
         }
         let neighbour = lane & !1;
         let is_misled = self.defect == Some(Defect::Index) && active >> neighbour & 1 == 1;
         self.address(address, if is_misled { neighbour } else { lane })
+    }
+
+    /// Returns the address of every lane.
+    fn addresses(&self, address: &Address) -> [u64; LANES] {
+        let mut addresses = self.values(address.base);
+        for each in &mut addresses {
+            *each = each.wrapping_add_signed(address.offset);
+        }
+        addresses
+    }
+
+    fn values(&self, Register { row, wide }: Register) -> [u64; LANES] {
+        if wide {
+            u64::read(&self.registers, row)
+        } else {
+            u32::read(&self.registers, row).map(u64::from)
+        }
     }
 
     fn value(&self, Register { row, wide }: Register, lane: usize) -> u64 {
@@ -111,39 +126,59 @@ impl Warp {
     }
 
     pub(crate) fn load(&mut self, block: &mut Block<'_>, active: u32, load: &Access) -> Result<()> {
-        let Access {
-            space,
-            bytes,
-            signed,
-            registers,
-            address,
-        } = load;
-        let fetch = match bytes * registers.len() {
-            1 => Block::fetch::<1>,
-            2 => Block::fetch::<2>,
-            4 => Block::fetch::<4>,
-            8 => Block::fetch::<8>,
-            _ => Block::fetch::<16>,
+        let mut addresses = self.addresses(&load.address);
+        if self.defect.is_some() {
+            addresses = std::array::from_fn(|lane| self.source(&load.address, lane, active));
+        }
+
+        let gather = match load.bytes * load.registers.len() {
+            1 => Self::gather::<1>,
+            2 => Self::gather::<2>,
+            4 => Self::gather::<4>,
+            8 => Self::gather::<8>,
+            _ => Self::gather::<16>,
         };
-        let unused = 64 - 8 * bytes;
-        for lane in lanes(active) {
-            let (address, who) = (self.source(address, lane, active), self.who(lane));
-            let all = fetch(block, *space, address, who).map_err(|fault| fault.in_lane(lane))?;
-            for (index, register) in registers.iter().enumerate() {
-                let value = (all >> (8 * bytes * index)) as u64;
-                let value = if *signed {
-                    ((value << unused) as i64 >> unused) as u64
-                } else {
-                    value << unused >> unused
-                };
-                self.registers.set(register.row, lane, value as u32);
-                if register.wide {
-                    self.registers
-                        .set(register.row + 1, lane, (value >> 32) as u32);
-                }
+        let mut loaded = [[0; 16]; LANES];
+        gather(self, block, load.space, &addresses, active, &mut loaded)?;
+
+        for (index, register) in load.registers.iter().enumerate() {
+            let values = elements(&loaded, index * load.bytes, load.bytes, load.signed);
+            if register.wide {
+                u64::write(&mut self.registers, register.row, values, active);
+            } else {
+                let values = values.map(|value| value as u32);
+                u32::write(&mut self.registers, register.row, values, active);
             }
         }
         Ok(())
+    }
+
+    /// Loads `N` bytes for each active lane.
+    fn gather<const N: usize>(
+        &self,
+        block: &mut Block<'_>,
+        space: Space,
+        addresses: &[u64; LANES],
+        active: u32,
+        to: &mut LaneBytes,
+    ) -> Result<()> {
+        for_each_span(addresses, active, N, |lanes, span| {
+            let (space, address) = resolve(space, span.address);
+            if space == Space::Shared {
+                // Shared memory records which thread makes each access.
+                for (index, lane) in lanes.enumerate() {
+                    let address = address + (index * span.stride) as u64;
+                    let bytes: [u8; N] = block.shared.load(address, self.who(lane))?;
+                    to[lane][..N].copy_from_slice(&bytes);
+                }
+                return Ok(());
+            }
+            let bytes = block.fetch(space, span)?;
+            for (index, to) in to[lanes].iter_mut().enumerate() {
+                to[..N].copy_from_slice(&bytes[index * span.stride..][..N]);
+            }
+            Ok(())
+        })
     }
 
     pub(crate) fn store(
@@ -152,40 +187,69 @@ impl Warp {
         active: u32,
         store: &Access,
     ) -> Result<()> {
-        let Access {
-            space,
-            bytes,
-            registers,
-            address,
-            ..
-        } = store;
-        let put = match bytes * registers.len() {
-            1 => Block::put::<1>,
-            2 => Block::put::<2>,
-            4 => Block::put::<4>,
-            8 => Block::put::<8>,
-            _ => Block::put::<16>,
-        };
-        let unused = 64 - 8 * bytes;
-        for lane in lanes(active) {
-            let (address, who) = (self.address(address, lane), self.who(lane));
-            let mut all = 0;
-            for (index, register) in registers.iter().enumerate() {
-                let value = match self.defect {
-                    Some(Defect::Term) => 0,
-                    // Zero has no sign. In a counter, that bit would make it a large number.
-                    Some(Defect::Sign) if self.value(*register, lane) == 0 => 0,
-                    Some(Defect::Sign) => self.value(*register, lane) ^ 1 << (8 * bytes - 1),
-                    Some(Defect::Index | Defect::NextWord | Defect::Crash) | None => {
-                        self.value(*register, lane)
-                    }
-                };
-                let value = value << unused >> unused;
-                all |= u128::from(value) << (8 * bytes * index);
+        let unused = 64 - 8 * store.bytes;
+        let mut halves = [[0; 2]; LANES];
+        for (index, register) in store.registers.iter().enumerate() {
+            let offset = index * store.bytes;
+            let values = self.stored_values(*register, store.bytes);
+            for (halves, value) in halves.iter_mut().zip(values) {
+                halves[offset / 8] |= value << unused >> unused << (8 * (offset % 8));
             }
-            put(block, *space, address, all, who).map_err(|fault| fault.in_lane(lane))?;
         }
-        Ok(())
+        let stored =
+            halves.map(|[low, high]| (u128::from(high) << 64 | u128::from(low)).to_le_bytes());
+
+        let scatter = match store.bytes * store.registers.len() {
+            1 => Self::scatter::<1>,
+            2 => Self::scatter::<2>,
+            4 => Self::scatter::<4>,
+            8 => Self::scatter::<8>,
+            _ => Self::scatter::<16>,
+        };
+        let addresses = self.addresses(&store.address);
+        scatter(self, block, store.space, &addresses, active, &stored)
+    }
+
+    /// Returns the values that a store of `size` bytes per register writes, including its defect.
+    fn stored_values(&self, register: Register, size: usize) -> [u64; LANES] {
+        let values = self.values(register);
+        let sign = 1 << (8 * size - 1);
+        match self.defect {
+            Some(Defect::Term) => [0; LANES],
+            // Zero has no sign. In a counter, that bit would make it a large number.
+            Some(Defect::Sign) => values.map(|value| if value == 0 { 0 } else { value ^ sign }),
+            Some(Defect::Index | Defect::NextWord | Defect::Crash) | None => values,
+        }
+    }
+
+    /// Stores `N` bytes for each active lane.
+    fn scatter<const N: usize>(
+        &self,
+        block: &mut Block<'_>,
+        space: Space,
+        addresses: &[u64; LANES],
+        active: u32,
+        from: &LaneBytes,
+    ) -> Result<()> {
+        // Stores to shared memory aren't grouped, because repeating one could change the fault.
+        let mut global = active;
+        for lane in lanes(active) {
+            if let (Space::Shared, address) = resolve(space, addresses[lane]) {
+                let stored = block
+                    .shared
+                    .store(address, &from[lane][..N], self.who(lane));
+                stored.map_err(|fault| fault.in_lane(lane))?;
+                global &= !(1 << lane);
+            }
+        }
+
+        for_each_span(addresses, global, N, |lanes, span| {
+            let bytes = block.memory.store(span)?;
+            for (index, from) in from[lanes].iter().enumerate() {
+                bytes[index * span.stride..][..N].copy_from_slice(&from[..N]);
+            }
+            Ok(())
+        })
     }
 
     pub(crate) fn atomic(

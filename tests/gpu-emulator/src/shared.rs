@@ -184,13 +184,8 @@ impl Shared {
         Ok(value)
     }
 
-    pub(crate) fn store<const N: usize>(
-        &mut self,
-        address: u64,
-        value: [u8; N],
-        who: Accessor,
-    ) -> Result<()> {
-        self.write(address, &value, who, User::Thread(who.thread as u16))
+    pub(crate) fn store(&mut self, address: u64, value: &[u8], who: Accessor) -> Result<()> {
+        self.write(address, value, who, User::Thread(who.thread as u16))
     }
 
     fn write(&mut self, address: u64, value: &[u8], who: Accessor, user: User) -> Result<()> {

@@ -3,6 +3,7 @@
 //! synchronization. Each launch or copy therefore gets a range of timestamps, two per thread block.
 //! Each stream records the latest timestamp of every stream that it is ordered after.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A vector clock: for each stream, the latest timestamp that happened before.
@@ -44,6 +45,21 @@ pub(crate) struct ActiveWork {
     /// Work with a timestamp below `floor` is known to have happened before the running operation,
     /// so it can't race with it.
     pub(crate) floor: u32,
+}
+
+impl ActiveWork {
+    /// The timestamps of the accesses that may race with those of the running thread block.
+    pub(crate) fn concurrent(&self) -> Range<u32> {
+        self.floor..self.own
+    }
+}
+
+/// How earlier work relates to the work that runs now.
+pub(crate) enum Order<'a> {
+    /// It happened before, and so did everything else with these timestamps.
+    Before(Range<u32>),
+    /// Nothing orders it. It has this name and ran on this stream.
+    Unordered { name: &'a str, stream: usize },
 }
 
 struct Started {
@@ -112,15 +128,27 @@ impl Streams {
         }
     }
 
-    /// Returns the name and stream of the work with this timestamp, or `None` if that work is
-    /// ordered before `stream`.
-    pub(crate) fn unordered(&self, stream: usize, stamp: u32) -> Option<(&str, usize)> {
+    /// Tells whether the work with this timestamp is ordered before the latest work on `stream`.
+    /// The timestamp must be older than that work, whose own blocks [`crate::blocks`] orders.
+    pub(crate) fn order(&self, stream: usize, stamp: u32) -> Order<'_> {
         let after = self
             .started
             .partition_point(|started| started.first <= stamp);
-        let started = &self.started[after.checked_sub(1)?];
-        let before = self.clocks[stream].saw(started.stream, stamp);
-        (!before).then_some((&*started.name, started.stream))
+        let next = self.started.get(after);
+        let end = next.map_or(stamp + 1, |next| next.first);
+
+        // Work is forgotten only after the host has waited for it.
+        let Some(started) = self.started[..after].last() else {
+            return Order::Before(0..end);
+        };
+        // A clock advances by whole operations, so all timestamps of one have the same order.
+        if self.clocks[stream].saw(started.stream, stamp) {
+            return Order::Before(started.first..end);
+        }
+        Order::Unordered {
+            name: &started.name,
+            stream: started.stream,
+        }
     }
 
     /// Returns the clock that an event captures if it is recorded now.

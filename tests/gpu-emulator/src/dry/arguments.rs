@@ -1,5 +1,6 @@
 //! Reads the parameters of a launch, and the arrays of integers that they point to.
 
+use crate::coalescing::Span;
 use crate::fault::Result;
 use crate::launch::Launch;
 use crate::memory::Memory;
@@ -79,5 +80,7 @@ pub(super) fn read_structs<const N: usize>(
 /// Reads one element of an array of 32-bit integers.
 pub(super) fn read_int(memory: &mut Memory, address: u64, index: i32) -> Result<i32> {
     let address = address.wrapping_add_signed(4 * i64::from(index));
-    Ok(i32::from_le_bytes(memory.load(address)?))
+    let mut bytes = [0; 4];
+    bytes.copy_from_slice(memory.load(Span::single(address, 4))?);
+    Ok(i32::from_le_bytes(bytes))
 }

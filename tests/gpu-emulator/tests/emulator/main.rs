@@ -6,6 +6,7 @@
     reason = "tests fail by panicking"
 )]
 
+mod coalescing;
 mod faults;
 mod fragments;
 mod gpu;
