@@ -273,15 +273,28 @@ impl ChoiceFields {
 
 /// Finds a field that holds all the choices.
 fn in_list(row: &Row, syntax: ChoiceSyntax) -> Option<ChoiceFields> {
+    let named = field_finder(row);
     for known in LISTS {
-        let known = normalize_name(known);
-        if let Some((name, value)) = row.iter().find(|(name, _)| normalize_name(name) == known)
+        if let Some((name, value)) = named(&normalize_name(known))
             && let Some(found) = read_list(name, value, syntax)
         {
             return Some(found);
         }
     }
     None
+}
+
+/// Returns a function that finds a field by its normalized name. Each row is searched for many
+/// names, so its own are normalized only once.
+fn field_finder<'a>(row: &'a Row) -> impl Fn(&str) -> Option<(&'a String, &'a Value)> {
+    let fields: Vec<_> = row
+        .iter()
+        .map(|field| (normalize_name(field.0), field))
+        .collect();
+    move |wanted| {
+        let (_, field) = fields.iter().find(|(name, _)| name == wanted)?;
+        Some(*field)
+    }
 }
 
 fn read_list(name: &str, value: &Value, syntax: ChoiceSyntax) -> Option<ChoiceFields> {
@@ -322,7 +335,7 @@ fn lettered_columns(row: &Row) -> Option<ChoiceFields> {
 /// `option_b`. `before` lists the name prefixes to try (`option`), and `marks` lists the sequences
 /// of suffix characters to try (`abc…`).
 fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
-    let named = |wanted: &str| row.iter().find(|(name, _)| normalize_name(name) == wanted);
+    let named = field_finder(row);
     before.iter().find_map(|before| {
         // Fields whose name is only a number aren't choices.
         let marks = if before.is_empty() {

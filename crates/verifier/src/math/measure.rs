@@ -115,13 +115,19 @@ fn units_by_name() -> HashMap<String, Unit> {
     for (definitions, prefixes) in [(METRIC, PREFIXES), (OTHERS, &[])] {
         for definition in definitions {
             let unit = definition.resolve(&units);
+            let prefixed: Vec<Unit> = prefixes
+                .iter()
+                .map(|(_, _, factor)| Unit {
+                    kinds: unit.kinds.clone(),
+                    size: &unit.size * rational(*factor),
+                })
+                .collect();
+
             for (at, name) in definition.names.iter().enumerate() {
-                for (symbol, long_name, factor) in prefixes {
+                for ((symbol, long_name, _), prefixed) in prefixes.iter().zip(&prefixed) {
                     // Symbols combine with symbols (`km`), and names with names (`kilometre`).
                     let prefix = if at == 0 { symbol } else { long_name };
-                    let mut prefixed = unit.clone();
-                    prefixed.size *= rational(*factor);
-                    units.insert(format!("{prefix}{name}"), prefixed);
+                    units.insert(format!("{prefix}{name}"), prefixed.clone());
                 }
                 units.insert((*name).to_owned(), unit.clone());
             }
