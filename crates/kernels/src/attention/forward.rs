@@ -266,21 +266,14 @@ fn tile_rows<V: Lanes, T: KvElement, const R: usize, const P: usize, const C: us
     from: usize,
     scratch: &mut [f32],
 ) {
-    let PageLayout { width, padded, .. } = call.shape;
+    let padded = call.shape.padded;
     let (share, span) = (call.heads.group_size(), &call.spans[task.span]);
     let row = |r: usize| task.rows.start + (from + r) / share;
-    let head = |r: usize| task.key_head * share + (from + r) % share;
     let (q, rest) = scratch.split_at_mut(R * padded);
     let (scores, rest) = rest.split_at_mut(R * STRIDE);
     let (values, rest) = rest.split_at_mut(R * padded);
     let more = &mut rest[..R * padded];
-    let scale = call.heads.scale();
-    for r in 0..R {
-        let at = (span.start + row(r)) * call.heads.query_row() + head(r) * width;
-        for (to, x) in q[r * padded..].iter_mut().zip(&call.q[at..at + width]) {
-            *to = x * scale;
-        }
-    }
+    scale_queries::<V>(call, task, from, q);
     let seen: [usize; R] = std::array::from_fn(|r| span.first + row(r) + 1);
     // For each query row, count the key positions that are masked because they lie before its
     // sliding window.
@@ -320,11 +313,48 @@ fn tile_rows<V: Lanes, T: KvElement, const R: usize, const P: usize, const C: us
             }
         }
     }
-    for r in 0..R {
-        // SAFETY: `state.values` holds R rows of `padded` floats, and r is less than R.
-        let values = unsafe { std::slice::from_raw_parts(state.values.add(r * padded), padded) };
-        write_row(call, task, from + r, state.max[r], state.sum[r], values);
-    }
+    // SAFETY: `state.values` holds R rows of `padded` floats.
+    let values = unsafe { std::slice::from_raw_parts(state.values, R * padded) };
+    write_rows::<V>(call, task, from, &state.max, &state.sum, values);
+}
+
+/// Fills the rows of `q` with the task's queries from row `from` on, times the softmax scale.
+#[inline(always)]
+fn scale_queries<V: Lanes>(call: &ForwardContext<'_>, task: &Task, from: usize, q: &mut [f32]) {
+    let PageLayout { width, padded, .. } = call.shape;
+    V::outline(
+        #[inline(always)]
+        || {
+            let scale = call.heads.scale();
+            for (r, to) in q.chunks_mut(padded).enumerate() {
+                let (row, head) = call.row_and_head(task, from + r);
+                let at = row * call.heads.query_row() + head * width;
+                for (to, x) in to.iter_mut().zip(&call.q[at..at + width]) {
+                    *to = x * scale;
+                }
+            }
+        },
+    );
+}
+
+/// Writes the results of the task's rows from row `from` on.
+#[inline(always)]
+fn write_rows<V: Lanes>(
+    call: &ForwardContext<'_>,
+    task: &Task,
+    from: usize,
+    max: &[f32],
+    sum: &[f32],
+    values: &[f32],
+) {
+    V::outline(
+        #[inline(always)]
+        || {
+            for (r, values) in values.chunks(call.shape.padded).enumerate() {
+                write_row(call, task, from + r, max[r], sum[r], values);
+            }
+        },
+    );
 }
 
 /// Writes the result of a task's row `r` to `out`. If the task processed only one chunk of keys,
@@ -363,8 +393,7 @@ unsafe fn one_chunk<V: Lanes, T: KvElement, const R: usize, const P: usize, cons
     let PageLayout { width, padded, .. } = call.shape;
     let count = n[R - 1].div_ceil(PAGE);
     let table = &call.spans[task.span].table[chunk * (CHUNK / PAGE)..][..count];
-    let at = task.key_head * call.shape.head();
-    let page = |i: usize| elements::<T>(call.pages.page(call.layer, table[i]))[at..].as_ptr();
+    let page = head_pages::<T>(call, task, table);
     let out = scores.as_mut_ptr();
     // SAFETY: each page holds `[width][16]` keys for this head, `q` has R rows of `padded` floats,
     // and `scores` has R rows of `STRIDE` floats.
@@ -382,24 +411,64 @@ unsafe fn one_chunk<V: Lanes, T: KvElement, const R: usize, const P: usize, cons
         step: 1,
     };
     let values = |i: usize, column: usize| page(i).wrapping_add(call.shape.keys() + column * LANES);
-    let columns = padded / LANES;
     // SAFETY: each page holds `[16][padded]` values for this head, and `scores` and `state.values`
     // have R rows.
     unsafe { sum_columns::<V, T, R, C>(p, values, n[0], padded, state.values) };
     for r in (1..R).filter(|r| n[*r] > n[0]) {
-        for c in 0..columns {
-            // SAFETY: r is less than R, c is less than `columns`, and the `count` pages cover the
-            // first n[r] positions.
-            unsafe {
-                let p = Factors {
-                    at: p.at.add(r * STRIDE),
-                    ..p
-                };
-                let to = state.values.add(r * padded + c * LANES);
-                sum_values::<V, T, 1, 1>(p, |i| values(i, c), n[0], n[r], padded, to);
-            }
+        // SAFETY: r is less than R, and the `count` pages cover the first n[r] positions.
+        unsafe {
+            let p = Factors {
+                at: p.at.add(r * STRIDE),
+                ..p
+            };
+            add_to_row::<V, T>(
+                call,
+                task,
+                table,
+                p,
+                n[0]..n[r],
+                state.values.add(r * padded),
+            );
         }
     }
+}
+
+/// Returns a function that finds the keys of the task's KV head in page number i of `table`. The
+/// head's values follow its keys.
+#[inline(always)]
+fn head_pages<T: KvElement>(
+    call: &ForwardContext<'_>,
+    task: &Task,
+    table: &[u32],
+) -> impl Fn(usize) -> *const T + Copy {
+    let at = task.key_head * call.shape.head();
+    move |i| elements::<T>(call.pages.page(call.layer, table[i]))[at..].as_ptr()
+}
+
+/// Adds the weighted values of some positions of a chunk to one row of results.
+///
+/// # Safety
+/// `out` has `padded` floats, and `table` and `p` cover the positions.
+#[inline(always)]
+unsafe fn add_to_row<V: Lanes, T: KvElement>(
+    call: &ForwardContext<'_>,
+    task: &Task,
+    table: &[u32],
+    p: Factors,
+    Range { start, end }: Range<usize>,
+    out: *mut f32,
+) {
+    let (page, padded) = (head_pages::<T>(call, task, table), call.shape.padded);
+    V::outline(
+        #[inline(always)]
+        || {
+            for at in (0..padded).step_by(LANES) {
+                let values = |i: usize| page(i).wrapping_add(call.shape.keys() + at);
+                // SAFETY: `at` is less than `padded`, which is a multiple of `LANES`.
+                unsafe { sum_values::<V, T, 1, 1>(p, values, start, end, padded, out.add(at)) };
+            }
+        },
+    );
 }
 
 /// Computes the attention-weighted sum of the first `n` value vectors of a chunk of positions, for
@@ -420,7 +489,7 @@ unsafe fn sum_columns<V: Lanes, T: KvElement, const R: usize, const C: usize>(
     // SAFETY: the values and the R rows of `out` have `padded` floats each, and `c` stays below
     // `padded / LANES`.
     unsafe {
-        while c + C <= columns {
+        while const { C > 1 } && c + C <= columns {
             sum_values::<V, T, R, C>(p, |i| values(i, c), 0, n, padded, out.add(c * LANES));
             c += C;
         }
@@ -474,6 +543,17 @@ unsafe fn sum_values<V: Lanes, T: KvElement, const R: usize, const C: usize>(
 /// `scores` has n floats and space for whole registers, and n is above 0.
 #[inline(always)]
 unsafe fn softmax<V: Lanes>(scores: *mut f32, n: usize, hidden: usize) -> (f32, f32) {
+    V::outline(
+        #[inline(always)]
+        // SAFETY: the caller guarantees the same.
+        || unsafe { softmax_body::<V>(scores, n, hidden) },
+    )
+}
+
+/// # Safety
+/// As for [`softmax`].
+#[inline(always)]
+unsafe fn softmax_body<V: Lanes>(scores: *mut f32, n: usize, hidden: usize) -> (f32, f32) {
     if hidden >= n {
         // SAFETY: `scores` is valid for n floats.
         unsafe { std::slice::from_raw_parts_mut(scores, n) }.fill(0.0);
@@ -517,18 +597,23 @@ pub(super) unsafe fn combine<V: Lanes>(
     add: (f32, f32, *const f32),
     padded: usize,
 ) -> (f32, f32) {
-    let larger = if add.0 > max { add.0 } else { max };
-    let weight = |m: f32| V::splat(m - larger).exp();
-    let (old, new) = (weight(max), weight(add.0));
-    let total = V::splat(sum).fma(old, V::splat(add.1).mul(new));
-    for at in (0..padded).step_by(LANES) {
-        // SAFETY: both rows of values have `padded` floats, which is a multiple of `LANES`.
-        unsafe {
-            let more = V::load(add.2.add(at)).mul(new);
-            V::load(values.add(at)).fma(old, more).store(values.add(at));
-        }
-    }
-    (larger, total.array()[0])
+    V::outline(
+        #[inline(always)]
+        || {
+            let larger = if add.0 > max { add.0 } else { max };
+            let old = V::splat(max - larger).exp();
+            let new = V::splat(add.0 - larger).exp();
+            let total = V::splat(sum).fma(old, V::splat(add.1).mul(new));
+            for at in (0..padded).step_by(LANES) {
+                // SAFETY: both rows of values have `padded` floats, which is a multiple of `LANES`.
+                unsafe {
+                    let more = V::load(add.2.add(at)).mul(new);
+                    V::load(values.add(at)).fma(old, more).store(values.add(at));
+                }
+            }
+            (larger, total.array()[0])
+        },
+    )
 }
 
 /// Writes the attention output of one row and head: the weighted sum of values divided by the

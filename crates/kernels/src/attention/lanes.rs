@@ -15,8 +15,9 @@ pub(crate) use crate::math::LANES;
 pub(crate) trait Lanes: Copy {
     /// Runs `body` in a function of its own that may use this type's instructions. LLVM's compile time
     /// grows much faster than a function's size, so a kernel with many variants gives each one a
-    /// function. `body` must be `#[inline(always)]`, or it is compiled without those instructions.
-    fn outline(body: impl FnOnce());
+    /// function, and calls the steps that they share. `body` must be `#[inline(always)]`, or it is
+    /// compiled without those instructions.
+    fn outline<R>(body: impl FnOnce() -> R) -> R;
     /// Broadcasts `x` to every lane.
     fn splat(x: f32) -> Self;
     /// # Safety
@@ -182,8 +183,8 @@ impl Portable {
 
 impl Lanes for Portable {
     #[inline(never)]
-    fn outline(body: impl FnOnce()) {
-        body();
+    fn outline<R>(body: impl FnOnce() -> R) -> R {
+        body()
     }
     #[cfg(target_arch = "aarch64")]
     #[inline(always)]
@@ -287,7 +288,7 @@ mod x86 {
     /// # Safety
     /// The processor must have the target features of `function`.
     #[inline(always)]
-    unsafe fn call_indirectly<T>(function: unsafe fn(T), argument: T) {
+    unsafe fn call_indirectly<T, R>(function: unsafe fn(T) -> R, argument: T) -> R {
         // SAFETY: the caller guarantees the target features.
         unsafe { std::hint::black_box(function)(argument) }
     }
@@ -298,10 +299,10 @@ mod x86 {
 
     impl Lanes for Avx512 {
         #[inline(always)]
-        fn outline(body: impl FnOnce()) {
+        fn outline<R>(body: impl FnOnce() -> R) -> R {
             #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
-            fn call(body: impl FnOnce()) {
-                body();
+            fn call<R>(body: impl FnOnce() -> R) -> R {
+                body()
             }
             // SAFETY: the operations of `Lanes` are called only on a processor that has these features.
             unsafe { call_indirectly(call, body) }
@@ -463,10 +464,10 @@ mod x86 {
 
     impl Lanes for Avx2 {
         #[inline(always)]
-        fn outline(body: impl FnOnce()) {
+        fn outline<R>(body: impl FnOnce() -> R) -> R {
             #[target_feature(enable = "avx2,fma,f16c")]
-            fn call(body: impl FnOnce()) {
-                body();
+            fn call<R>(body: impl FnOnce() -> R) -> R {
+                body()
             }
             // SAFETY: the operations of `Lanes` are called only on a processor that has these features.
             unsafe { call_indirectly(call, body) }

@@ -68,7 +68,7 @@ pub(super) unsafe fn all_scores<V: Lanes, T: KvElement, const R: usize, const P:
     // SAFETY: only groups below `count` are read, `q` has R rows, and each row of `out` has room
     // for `16 * count` scores.
     unsafe {
-        while i + P <= count {
+        while const { P > 1 } && i + P <= count {
             let mut keys = [std::ptr::null(); P];
             for p in 0..P {
                 keys[p] = group(i + p);
@@ -76,7 +76,7 @@ pub(super) unsafe fn all_scores<V: Lanes, T: KvElement, const R: usize, const P:
             scores::<V, T, R, P>(q, q_stride, width, keys, out.add(i * LANES), out_stride);
             i += P;
         }
-        while P > 2 && i + 2 <= count {
+        while const { P > 2 } && i + 2 <= count {
             let keys = [group(i), group(i + 1)];
             scores::<V, T, R, 2>(q, q_stride, width, keys, out.add(i * LANES), out_stride);
             i += 2;

@@ -47,14 +47,19 @@ impl Block {
 
     #[inline(always)]
     pub(crate) fn transpose<V: Lanes>(&self, to: &mut Self) {
-        for (i, j) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-            let mut lines = [std::ptr::null(); SIDE];
-            for (pointer, line) in lines.iter_mut().zip(&self.0[i][j]) {
-                *pointer = line.0.as_ptr().cast();
-            }
-            // SAFETY: a line has sixteen floats, and a tile has sixteen consecutive lines.
-            unsafe { V::transpose(&lines, to.0[j][i].as_mut_ptr().cast()) };
-        }
+        V::outline(
+            #[inline(always)]
+            || {
+                for (i, j) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+                    let mut lines = [std::ptr::null(); SIDE];
+                    for (pointer, line) in lines.iter_mut().zip(&self.0[i][j]) {
+                        *pointer = line.0.as_ptr().cast();
+                    }
+                    // SAFETY: a line has sixteen floats, and a tile has sixteen consecutive lines.
+                    unsafe { V::transpose(&lines, to.0[j][i].as_mut_ptr().cast()) };
+                }
+            },
+        );
     }
 
     #[inline(always)]
@@ -74,21 +79,31 @@ impl Block {
     /// Replaces each value with what rounding it to bf16 leaves over.
     #[inline(always)]
     pub(crate) fn keep_remainders<V: Lanes>(&mut self) {
-        for line in self.0.as_flattened_mut().as_flattened_mut() {
-            let values = line.load::<V>();
-            *line.floats_mut() = values.sub(values.round_to_bf16()).array();
-        }
+        V::outline(
+            #[inline(always)]
+            || {
+                for line in self.0.as_flattened_mut().as_flattened_mut() {
+                    let values = line.load::<V>();
+                    *line.floats_mut() = values.sub(values.round_to_bf16()).array();
+                }
+            },
+        );
     }
 }
 
 /// Rounds two tiles of f32, and joins their values at each position into one word.
 #[inline(always)]
 fn pack<V: Lanes>(first: &Tile, second: &Tile, to: &mut Tile) {
-    for line in 0..SIDE {
-        let first = first[line].load::<V>().round_to_bf16();
-        let second = second[line].load::<V>().round_to_bf16();
-        to[line].0 = first.bf16_pairs(second);
-    }
+    V::outline(
+        #[inline(always)]
+        || {
+            for line in 0..SIDE {
+                let first = first[line].load::<V>().round_to_bf16();
+                let second = second[line].load::<V>().round_to_bf16();
+                to[line].0 = first.bf16_pairs(second);
+            }
+        },
+    );
 }
 
 /// A row of blocks of the left operand, and the equally long column of the right one.
