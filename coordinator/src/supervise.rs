@@ -14,7 +14,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use tina_base::token::TOKEN_VARIABLE;
+use tina_base::{threads, token::TOKEN_VARIABLE};
 use tina_model::memory_kills;
 use tina_net::{
     gpu_link::INTERFACE_VARIABLE,
@@ -115,7 +115,7 @@ impl Supervisor {
         let start = |role| {
             let (exits, status) = (exits.clone(), status.clone());
             let task = keep_running(role, exits, status, ending.clone(), now.clone());
-            tokio::spawn(task)
+            threads::spawn(task)
         };
         let tasks = roles.into_iter().map(start).collect();
         Self { tasks, ending, now }

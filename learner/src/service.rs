@@ -22,7 +22,11 @@ use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
-use tina_base::{device::DeviceName, host::is_loopback_url, threads::run_blocking};
+use tina_base::{
+    device::DeviceName,
+    host::is_loopback_url,
+    threads::{self, BlockingTask, run_blocking},
+};
 use tina_config::RunConfig;
 use tina_model::{Device, OperationCounter, Updates};
 use tina_net::{
@@ -38,10 +42,7 @@ use tina_proto::v1::{
     learner_message::Message,
 };
 use tina_trainer::Progress;
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, transport::Channel};
 use tracing::{info, warn};
 
@@ -156,9 +157,9 @@ struct Learner {
     run: Option<LearnerRun>,
     /// The background task that loads the model or runs a training step. It continues if the
     /// connection is lost.
-    task: Option<JoinHandle<ComputeResult>>,
+    task: Option<BlockingTask<ComputeResult>>,
     /// The checkpoint that is being written, if there is one.
-    saving: Option<JoinHandle<Result<Duration, LearnerError>>>,
+    saving: Option<BlockingTask<Result<Duration, LearnerError>>>,
     /// Whether the current version needs a checkpoint that hasn't begun. That holds up the next
     /// batch only if the previous checkpoint is still being written.
     is_checkpoint_due: bool,
@@ -380,7 +381,7 @@ impl Learner {
             Command::SendAdapter(order) => {
                 if order.version.as_ref() == Some(&run.version) {
                     let bytes = run.trainer.adapter_file().map_err(LearnerError::from)?;
-                    tokio::spawn(send_adapter(self.links.clone(), order.gpu_links, bytes));
+                    threads::spawn(send_adapter(self.links.clone(), order.gpu_links, bytes));
                 }
             }
             _ => return Err(End::lost("received an unexpected command")),

@@ -9,6 +9,7 @@ use std::{
     thread,
 };
 
+use tina_base::threads;
 use tina_config::{Settings, documented_key};
 use tina_coordinator::{
     CoordinatorOptions, RunEvent, StartFrom, StopRequests,
@@ -92,7 +93,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let outcome = drive(args, &to_caller).await;
 
     to_caller.close();
-    let _ = tokio::task::spawn_blocking(move || writer.join()).await;
+    let _ = threads::run_blocking(move || writer.join()).await;
     outcome
 }
 
@@ -123,13 +124,13 @@ async fn drive(args: &Args, to_caller: &EventSender) -> Result<(), Failure> {
         read_commands(&input);
         request_stop(&end_of_input, StopCause::Script);
     });
-    tokio::spawn(async move {
+    threads::spawn(async move {
         request_stop(&stop, shutdown::next_request(parent).await);
     });
 
     let (events, received) = mpsc::unbounded_channel();
     let (log, dashboard) = (logging::to_run_log(), RunDashboard::from_config(&config)?);
-    let shown = tokio::spawn(show(received, log, dashboard, to_caller.clone()));
+    let shown = threads::spawn(show(received, log, dashboard, to_caller.clone()));
     let options = CoordinatorOptions {
         config,
         resume: args.resume,

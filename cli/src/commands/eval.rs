@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use tina_base::{device::DeviceName, shell};
+use tina_base::{device::DeviceName, shell, threads};
 use tina_config::{AdapterName, PromptStyle, RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
 use tina_data::{
@@ -275,7 +275,7 @@ async fn evaluate_baseline(
     evaluated: EvaluationResult,
 ) -> Result<Vec<SuiteComparison>, Failure> {
     eprintln!("evaluating the remote model (--against)");
-    let task = tokio::task::spawn_blocking(move || baseline.evaluate(&evaluated, &print_note));
+    let task = threads::run_blocking(move || baseline.evaluate(&evaluated, &print_note));
     tokio::select! {
         results = task => Ok(results??),
         () = shutdown::requested(None) => Err(Stopped.into()),

@@ -3,7 +3,7 @@
 use std::{io::IsTerminal as _, path::PathBuf, sync::Arc};
 
 use futures::{StreamExt as _, stream};
-use tina_base::digest::sha256;
+use tina_base::{digest::sha256, threads};
 use tina_chat::KeptMarkers;
 use tina_config::{AdapterName, RunConfig};
 use tina_coordinator::{
@@ -64,7 +64,7 @@ struct LoadedEnvironment {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let load_args = args.clone();
-    let loaded = tokio::task::spawn_blocking(move || load(&load_args)).await??;
+    let loaded = threads::run_blocking(move || load(&load_args)).await??;
     let format = || ChatFormat::for_run(&loaded.config, loaded.text.clone());
     let served = ServedModel::new(format(), loaded.decoder);
     let engine = Engines::new(Arc::new(served), false)
@@ -72,9 +72,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         .await?;
 
     let (calls, mut requests) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
+    threads::spawn(async move {
         while let Some(call) = requests.recv().await {
-            tokio::spawn(answer(engine.clone(), call));
+            threads::spawn(answer(engine.clone(), call));
         }
     });
 

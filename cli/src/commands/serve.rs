@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use clap::ValueEnum;
 use serde_json::json;
-use tina_base::shell;
+use tina_base::{shell, threads};
 use tina_config::AdapterName;
 use tina_dashboard::{ModelApi, Runs};
 use tina_data::QuestionTemplate;
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     args.adapter = reference.adapter;
 
     let load_args = args.clone();
-    let (served, usage) = tokio::task::spawn_blocking(move || load(&load_args)).await??;
+    let (served, usage) = threads::run_blocking(move || load(&load_args)).await??;
     let served_run = served.adapters.is_some();
     // For a run, the same port also serves the dashboard, which can chat with the base and trained
     // models.

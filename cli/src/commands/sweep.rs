@@ -5,7 +5,7 @@ mod table;
 
 use std::path::PathBuf;
 
-use tina_base::{device::DeviceName, shell};
+use tina_base::{device::DeviceName, shell, threads};
 use tina_coordinator::StopRequests;
 use tina_results::words;
 use tina_sweep::{Plan, SweepOptions, grid::Axis};
@@ -77,7 +77,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     );
 
     let (requests, stops) = watch::channel(StopRequests::default());
-    tokio::spawn(shutdown::count_requests(None, requests));
+    threads::spawn(shutdown::count_requests(None, requests));
     let report = tina_sweep::run(&plan, stops.clone(), &print_note).await?;
     if args.json {
         println!("{}", serde_json::to_string(&report)?);

@@ -5,6 +5,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use tina_base::threads;
 use tina_serve::{ChatFormat, ServedModel};
 use tina_tinker::TinkerOptions;
 
@@ -47,8 +48,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let (options, token) = args.port.options(&args.listen)?;
     let (name, compute) = (args.model.clone(), args.compute.clone());
-    let loaded =
-        tokio::task::spawn_blocking(move || compute.load(|| plain_model(&name), None, true));
+    let loaded = threads::run_blocking(move || compute.load(|| plain_model(&name), None, true));
     let (text, decoder, _) = loaded.await??;
     let mut names = args.names.clone();
     names.push(args.model.clone());

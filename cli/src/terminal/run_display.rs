@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use tina_base::shell;
+use tina_base::{shell, threads};
 use tina_config::RunConfig;
 use tina_coordinator::{CoordinatorOptions, RunEvent, StopRequests};
 use tina_eval::EvaluationPlan;
@@ -90,8 +90,8 @@ impl RunDisplay {
     ) -> F::Output {
         let (events, receiver) = mpsc::unbounded_channel();
         let (stop, stops) = watch::channel(StopRequests::default());
-        let signals = tokio::spawn(shutdown::count_requests(self.parent, stop));
-        let shown = tokio::spawn(self.show(receiver, stops.clone()));
+        let signals = threads::spawn(shutdown::count_requests(self.parent, stop));
+        let shown = threads::spawn(self.show(receiver, stops.clone()));
         let outcome = work(events, stops).await;
         signals.abort();
         let _ = shown.await;

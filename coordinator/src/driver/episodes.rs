@@ -4,7 +4,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::Value;
-use tina_base::{GroupId, Purpose, RoundId, SampleId, threads::run_blocking};
+use tina_base::{
+    GroupId, Purpose, RoundId, SampleId,
+    threads::{self, run_blocking},
+};
 use tina_config::{ENVIRONMENT_REWARD, RunConfig};
 use tina_data::Prompt;
 use tina_model::{ModelError, Tokenizer};
@@ -85,7 +88,7 @@ impl Episodes {
         };
         let (calls, mut incoming) = mpsc::unbounded_channel();
         let called = results.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             while let Some(call) = incoming.recv().await {
                 let _ = called.send(TaskResult::Called(call));
             }
@@ -102,7 +105,7 @@ impl Episodes {
     pub(super) fn in_caller(config: Arc<RunConfig>, task: CallerEpisodes) -> Self {
         let (rollouts, requested) = mpsc::unbounded_channel();
         let results = task.results.clone();
-        tokio::spawn(task.run(requested));
+        threads::spawn(task.run(requested));
         Self::new(config, Player::Caller(rollouts), results)
     }
 
@@ -182,7 +185,7 @@ impl Episodes {
 
         let generation = self.generation;
         let results = self.results.clone();
-        let playing = tokio::spawn(async move {
+        let playing = threads::spawn(async move {
             let _ = results.send(match run_episode(environment, spec).await {
                 Ok(completion) => TaskResult::Played(generation, completion),
                 Err(error) => TaskResult::Failed(error.into()),

@@ -158,7 +158,7 @@ async fn serve(
     folder.write_address(&url, prepared.config.cluster.advertise.as_deref())?;
 
     let stop = CancellationToken::new();
-    let task = services.serve(shared.clone(), stop.clone()).await?;
+    let task = services.serve(shared.clone(), stop.clone()).await;
     let run_dir = folder.path().to_owned();
     let _ = events.send(RunEvent::Bound { address, run_dir });
     Ok((GrpcTask { task, stop }, processes))

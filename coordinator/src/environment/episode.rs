@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use tina_base::{
     GroupId,
     digest::{Digest, Sha256, sha256},
-    threads::run_blocking,
+    threads::{self, run_blocking},
 };
 use tina_proto::v1::{self, SamplingParams};
 use tina_results::Completion;
@@ -209,7 +209,7 @@ impl Episode {
                 let (sender, reply) = watch::channel(None);
                 let call = Arc::clone(self).call(api, body);
                 // Spawn a task so that the call continues if the client disconnects.
-                tokio::spawn(async move { drop(sender.send_replace(Some(call.await))) });
+                threads::spawn(async move { drop(sender.send_replace(Some(call.await))) });
                 state.replies.insert(key, reply.clone());
                 reply
             })

@@ -19,6 +19,7 @@ use axum::{
     routing::{MethodRouter, get, post},
 };
 use serde_json::{Value, json};
+use tina_base::threads;
 use tina_net::{
     http::{guard, now, read_bodies, typed_response, write_errors},
     listener::{ListenError, ListenOptions, Listener},
@@ -86,7 +87,7 @@ impl Server {
             key,
             episodes,
             names: AtomicU64::new(1),
-            task: tokio::spawn(async move {
+            task: threads::spawn(async move {
                 if let Ok(Err(error)) = serving.await {
                     tracing::warn!(%error, "the environment's API server stopped");
                 }

@@ -3,7 +3,7 @@
 //!
 //! - [`Services`] owns the listening port and its access rules.
 //! - `streams` serves the workers and the learner, `adapters` serves weight sync, `models` the base
-//!   model, and `status` status and control requests.
+//!   model, `status` status and control requests, and `reflection` the description of the API.
 //! - [`Limits`] validates messages against the run's config, and `messages` converts them to
 //!   events.
 
@@ -11,6 +11,7 @@ mod adapters;
 mod limits;
 mod messages;
 mod models;
+mod reflection;
 mod status;
 mod streams;
 
@@ -33,13 +34,10 @@ use tina_net::{
     refusals::RefusalLog,
     tls::PemError,
 };
-use tina_proto::{
-    FILE_DESCRIPTOR_SET,
-    v1::{
-        self, adapters_server::AdaptersServer, control_server::ControlServer,
-        learning_server::LearningServer, models_server::ModelsServer,
-        rollouts_server::RolloutsServer, status_server::StatusServer,
-    },
+use tina_proto::v1::{
+    self, adapters_server::AdaptersServer, control_server::ControlServer,
+    learning_server::LearningServer, models_server::ModelsServer, rollouts_server::RolloutsServer,
+    status_server::StatusServer,
 };
 use tina_remote_store::Store;
 use tina_run::{EndReason, journal::Journal};
@@ -55,6 +53,7 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
+use self::reflection::LazyReflection;
 pub use self::{
     limits::{Limits, MessageError},
     models::ModelFiles,
@@ -70,8 +69,6 @@ pub enum ServiceError {
     Token(#[from] TokenError),
     #[error(transparent)]
     Pem(#[from] PemError),
-    #[error("gRPC server reflection can't be set up: {0}")]
-    Reflection(#[from] tonic_reflection::server::Error),
     #[error(
         "the coordinator's token (cluster.token_file or TINA_TOKEN) is a token for the \
          role {0}, but the coordinator needs the shared secret from which role tokens \
@@ -165,18 +162,18 @@ impl Services {
         mut self,
         shared: Arc<Shared>,
         stop: CancellationToken,
-    ) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, ServiceError> {
+    ) -> JoinHandle<Result<(), tonic::transport::Error>> {
         self.listener.report_refusals(shared.refusals.clone());
         self.listener.restrict_to_run(&shared.spec.run_id);
         let (server, admission) = self.listener.server();
         let health = HealthReporter::new();
         report_health(&health, ServingStatus::Serving).await;
-        let router = routes(server, &shared, &admission, &health)?;
+        let router = routes(server, &shared, &admission, &health);
         let mut local_router = None;
         if self.has_local_status
             && let Some((server, admission)) = self.listener.local_plaintext_server()
         {
-            local_router = Some(routes(server, &shared, &admission, &health)?);
+            local_router = Some(routes(server, &shared, &admission, &health));
         }
 
         let stopped = Box::pin(async move {
@@ -184,13 +181,13 @@ impl Services {
             report_health(&health, ServingStatus::NotServing).await;
         });
         let Some(local_plaintext) = local_router else {
-            return Ok(self.listener.serve(router, stopped));
+            return self.listener.serve(router, stopped);
         };
         let routers = Routers {
             tls: router,
             local_plaintext,
         };
-        Ok(self.listener.serve_with_local_plaintext(routers, stopped))
+        self.listener.serve_with_local_plaintext(routers, stopped)
     }
 }
 
@@ -221,7 +218,7 @@ fn routes(
     shared: &Arc<Shared>,
     admission: &AuthPolicy,
     health: &HealthReporter,
-) -> Result<Router, ServiceError> {
+) -> Router {
     let health_service = HealthServer::new(HealthService::from_health_reporter(health.clone()));
     let service = Service(shared.clone());
     let rollouts = RolloutsServer::new(service.clone())
@@ -234,18 +231,9 @@ fn routes(
     let status = StatusServer::new(service.clone()).max_decoding_message_size(4096);
     let control = ControlServer::new(service).max_decoding_message_size(4096);
 
-    let reflection = || {
-        let mut builder = tonic_reflection::server::Builder::configure();
-        for name in SERVICES.into_iter().chain(STANDARD_SERVICES) {
-            builder = builder.with_service_name(name);
-        }
-        builder
-            .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    let reflection_v1 = reflection().build_v1()?;
-    let reflection_v1alpha = reflection().build_v1alpha()?;
-    Ok(server
+    let reflection_v1 = LazyReflection::new(|| reflection::builder().build_v1());
+    let reflection_v1alpha = LazyReflection::new(|| reflection::builder().build_v1alpha());
+    server
         .max_concurrent_streams(64)
         // Health checks need no token.
         .add_service(AuthGate::public(health_service, admission.clone()))
@@ -256,7 +244,7 @@ fn routes(
         .add_service(AuthGate::new(status, admission.clone()))
         .add_service(AuthGate::new(control, admission.clone()))
         .add_service(AuthGate::new(reflection_v1, admission.clone()))
-        .add_service(AuthGate::new(reflection_v1alpha, admission.clone())))
+        .add_service(AuthGate::new(reflection_v1alpha, admission.clone()))
 }
 
 /// Raises the soft limit on open files to the hard limit. The default is often only 1,024, and each

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tina_base::threads;
 use tina_proto::v1::{
     self, ControlReply, ControlRequest, RunStatus, StatusRequest, WatchStatusRequest, WorkerState,
     control_server, status_server,
@@ -163,7 +164,7 @@ impl status_server::Status for Service {
         };
         let (status, end) = (self.0.status.clone(), self.0.end.clone());
         let (reports, stream) = mpsc::channel(4);
-        tokio::spawn(async move {
+        threads::spawn(async move {
             tokio::select! {
                 biased;
                 () = reports.closed() => {}

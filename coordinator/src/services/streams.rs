@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use tina_base::threads;
 use tina_data::HELD_OUT_LOSS_EXAMPLES;
 use tina_proto::v1::{
     self, LearnerCommand, LearnerMessage, WorkerCommand, WorkerMessage, learner_message,
@@ -130,7 +131,7 @@ impl Service {
         let open = CancellationToken::new();
         let outbox = Outbox { commands, open };
         let (shared, messages) = (self.0.clone(), read(stream, outbox.clone()));
-        tokio::spawn(async move {
+        threads::spawn(async move {
             let reason = outbox.ended(messages).await;
             let lost = Event::Lost(stream, reason);
             let _ = shared.send(Inbound::Event(lost)).await;

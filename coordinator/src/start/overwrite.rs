@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use tina_base::threads;
 use tina_config::RunConfig;
 use tina_proto::v1;
 use tina_run::{folder::RunFolder, fork::ForkSource, journal::Journal};
@@ -56,7 +57,7 @@ impl OverwrittenRun {
         statuses: watch::Receiver<Arc<v1::RunStatus>>,
     ) -> Self {
         let deletion = folder.overwritten_run().map(|kept| {
-            tokio::spawn(wait_and_delete(
+            threads::spawn(wait_and_delete(
                 kept,
                 journal.clone(),
                 inherited_steps,

@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use tina_base::threads;
 use tina_config::{RunConfig, Tracker};
 use tina_run::{
     folder::RunFolder,
@@ -158,7 +159,7 @@ impl Trackers {
                 outcome: outcome.subscribe(),
             };
             trackers.changes.push(sender);
-            tasks.push((tracker, tokio::spawn(follower.run())));
+            tasks.push((tracker, threads::spawn(follower.run())));
         }
 
         let tasks = TrackerTasks {

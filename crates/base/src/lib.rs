@@ -8,7 +8,7 @@
 //! - [`Role`] is a kind of participant in a cluster, and [`token`] reads its credential.
 //! - [`save_interval()`] spaces the writes of checkpoints and adapters.
 //! - [`shell`] writes arguments and paths for commands that a user can copy.
-//! - [`threads`] runs blocking work, also in simulated time.
+//! - [`threads`] starts tasks, and runs blocking work, also in simulated time.
 
 pub mod atomic_file;
 pub mod build;

@@ -2,10 +2,26 @@
 //!
 //! After [`simulate`], a thread runs blocking work itself, and lets simulated time pass for it. The
 //! same services run in both modes.
+//!
+//! tokio's task machinery is compiled again for every type of future or closure that is spawned.
+//! [`spawn`] and [`run_blocking`] box their work, so that all callers share one copy.
 
-use std::{cell::RefCell, io, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    cell::RefCell,
+    io,
+    marker::PhantomData,
+    ops::ControlFlow,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
-use tokio::{sync::mpsc, task::JoinHandle};
+use tokio::{
+    sync::mpsc,
+    task::{JoinError, JoinHandle},
+};
 
 /// What a simulation decides in place of the operating system.
 pub trait SimulatedHost: Send + Sync {
@@ -33,8 +49,47 @@ pub fn process_id() -> u32 {
     simulated_host().map_or_else(std::process::id, |host| host.process_id())
 }
 
+/// Starts an async task that has no result, as `tokio::spawn` does.
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    spawn_boxed(Box::pin(task))
+}
+
+fn spawn_boxed(task: Pin<Box<dyn Future<Output = ()> + Send>>) -> JoinHandle<()> {
+    tokio::spawn(task)
+}
+
+type BoxedResult = Box<dyn Any + Send>;
+
+/// The result of [`run_blocking`], or an error if the work has panicked. Dropping it doesn't stop the work.
+#[derive(Debug)]
+pub struct BlockingTask<T> {
+    task: JoinHandle<BoxedResult>,
+    result: PhantomData<fn() -> T>,
+}
+
+impl<T: 'static> Future for BlockingTask<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let boxed = ready!(Pin::new(&mut self.task).poll(context))?;
+        let Ok(result) = boxed.downcast() else {
+            unreachable!("`run_blocking` has boxed a result of this type");
+        };
+        Poll::Ready(Ok(*result))
+    }
+}
+
 /// Runs blocking work on a separate thread, so that it doesn't stall async tasks.
-pub fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> BlockingTask<T> {
+    BlockingTask {
+        task: run_boxed(Box::new(move || Box::new(work()))),
+        result: PhantomData,
+    }
+}
+
+fn run_boxed(work: Box<dyn FnOnce() -> BoxedResult + Send>) -> JoinHandle<BoxedResult> {
     match simulated_host() {
         None => tokio::task::spawn_blocking(work),
         Some(host) => {
@@ -79,7 +134,7 @@ impl BlockingWorker {
             return Ok((sender, Self::Thread(thread)));
         };
 
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             let mut batch = Vec::new();
             while jobs.recv_many(&mut batch, max_jobs).await > 0 {
                 tokio::time::sleep(host.duration()).await;
@@ -103,6 +158,15 @@ impl BlockingWorker {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn blocking_work_returns_its_result_or_its_panic() {
+        assert_eq!(run_blocking(|| vec![7_u8]).await.unwrap(), [7]);
+
+        let failed = run_blocking(|| -> u8 { panic!("broken") }).await;
+        let payload = failed.unwrap_err().into_panic();
+        assert_eq!(payload.downcast_ref(), Some(&"broken"));
+    }
 
     #[tokio::test]
     async fn a_blocking_worker_does_every_job_in_order_and_then_ends() {

@@ -114,7 +114,7 @@ impl EngineThread {
                 })?;
             }
             Some(host) => {
-                tokio::spawn(async move {
+                threads::spawn(async move {
                     while driver.wait_for_work().await {
                         let started = Instant::now();
                         tokio::time::sleep(host.duration()).await;

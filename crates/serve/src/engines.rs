@@ -173,7 +173,7 @@ impl Engines {
         let (engine, adapter) = loaded.map_err(HttpError::internal)?;
         let engine = EngineThread::start(engine).map_err(HttpError::internal)?;
         let (calls, inbox) = mpsc::unbounded_channel();
-        tokio::spawn(drive(engine, inbox, permit));
+        threads::spawn(drive(engine, inbox, permit));
         Ok(EngineHandle {
             calls,
             adapter,

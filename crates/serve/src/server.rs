@@ -363,7 +363,7 @@ async fn complete(
         return Ok(json_response(200, &writer.whole(&reply, &mut choices)?));
     }
     let (client, chunks) = mpsc::channel(CHUNKS);
-    tokio::spawn(async move {
+    threads::spawn(async move {
         let _capacity = capacity;
         EventStream { writer, client }
             .run(&reply, &engine, &tokenizer)

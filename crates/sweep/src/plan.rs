@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_base::{device::DeviceName, shell};
+use tina_base::{device::DeviceName, shell, threads};
 use tina_config::{RunConfig, Settings, overrides_with_device};
 use tina_coordinator::{Preflight, StartFrom, load_config, preflight, resolve_settings, restore};
 use tina_model::Gpu;
@@ -79,7 +79,7 @@ impl Member {
         }
 
         let config = given.clone();
-        let checked = tokio::task::spawn_blocking(move || preflight(config)).await??;
+        let checked = threads::run_blocking(move || preflight(config)).await??;
         for text in check_rewards(&checked.config, config_file).await? {
             note(format!("note: {text}"));
         }

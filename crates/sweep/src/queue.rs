@@ -10,7 +10,7 @@ use std::{
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::{Pid, Signal, kill_process};
-use tina_base::{atomic_file::replace_file, device::DeviceName, shell};
+use tina_base::{atomic_file::replace_file, device::DeviceName, shell, threads};
 use tina_config::{RunConfig, overrides_with_device};
 use tina_coordinator::{InputDigests, StopRequests};
 use tina_run::{
@@ -127,7 +127,7 @@ impl<'a> Queue<'a> {
 /// Fails if the member would get other inputs than those that were validated, possibly days ago.
 async fn check_same_inputs(member: &Member) -> Result<(), SweepError> {
     let config = member.given.clone();
-    let inputs = tokio::task::spawn_blocking(move || InputDigests::read(config)).await??;
+    let inputs = threads::run_blocking(move || InputDigests::read(config)).await??;
     match inputs.changed_since(&member.checked.inputs) {
         Some(input) => Err(SweepError::InputChanged(input)),
         None => Ok(()),

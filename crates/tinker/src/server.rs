@@ -11,6 +11,7 @@ use axum::{
     routing::{MethodRouter, any, delete, get, post, put},
 };
 use serde_json::{Value, json};
+use tina_base::threads;
 use tina_net::{
     auth::{AuthPolicy, host_of},
     http::{HttpError, guard, now, read_bodies, typed_response, write_errors},
@@ -47,7 +48,7 @@ pub async fn serve(
     let service =
         Service::new(host, scheme).map_err(|source| ServeError::Folder { folder, source })?;
     let checked = Arc::clone(&service);
-    tokio::spawn(async move {
+    threads::spawn(async move {
         loop {
             tokio::time::sleep(SESSION_CHECK).await;
             checked.end_idle_sessions();

@@ -12,6 +12,7 @@ use std::{
 
 use prost::Message as _;
 use serde_json::{Value, json};
+use tina_base::threads;
 use tina_model::{LoraConfig, LoraModule, ModelSource};
 use tina_net::http::{HttpError, now};
 use tina_serve::{ServedModel, engines::Engines};
@@ -256,7 +257,7 @@ impl Service {
                 None => json!({"type": "create_model", "model_id": id}),
             };
             let (service, id) = (Arc::clone(self), id.clone());
-            tokio::spawn(models::train(service, id, make, (promise, reply), inbox));
+            threads::spawn(models::train(service, id, make, (promise, reply), inbox));
         }
         Ok(json!({"request_id": call, "model_id": id}))
     }
@@ -414,7 +415,7 @@ impl Service {
         self.adapter_of(&ask.sampling_session_id)?;
         if let Some(promise) = self.futures.begin(&call) {
             let service = Arc::clone(self);
-            tokio::spawn(async move {
+            threads::spawn(async move {
                 let sampled = async { ask.reply(&service, ask.plan(&service)?).await };
                 promise.fulfil(sampled.await);
             });

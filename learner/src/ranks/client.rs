@@ -22,7 +22,10 @@ use futures::{
     StreamExt as _,
     future::{FutureExt as _, OptionFuture},
 };
-use tina_base::{device::DeviceName, threads::run_blocking};
+use tina_base::{
+    device::DeviceName,
+    threads::{BlockingTask, run_blocking},
+};
 use tina_model::{Adapter, Device, Updates, kernels::operations};
 use tina_net::{
     client::{AuthInterceptor, ClientOptions, LocateError, ranks_client},
@@ -36,7 +39,7 @@ use tina_trainer::{
     TrainError,
     ranks::{AdapterRole, RankModel, RankReply},
 };
-use tokio::{sync::mpsc::Sender, task::JoinHandle};
+use tokio::sync::mpsc::Sender;
 use tonic::{Status, transport::Channel};
 use tracing::info;
 
@@ -185,7 +188,7 @@ impl Role for Rank {
     async fn serve(&mut self, session: &mut Session<Self>) -> Result<Infallible, End> {
         let mut frames = FrameReader::default();
         let adapters = Arc::default();
-        let mut task: Option<JoinHandle<Result<(), End>>> = None;
+        let mut task: Option<BlockingTask<Result<(), End>>> = None;
         let updates = self.options.updates.clone();
         let operations = updates.operations();
         let mut reported = operations.total();

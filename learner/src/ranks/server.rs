@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tina_base::threads::run_blocking;
+use tina_base::threads::{self, run_blocking};
 use tina_proto::v1::{
     RankCommand, RankFrame, RankHello, RankMessage, RankReady, RankStop, RankWelcome, RunSpec,
     rank_command::Command, rank_message::Message, ranks_server::Ranks,
@@ -354,7 +354,7 @@ impl Ranks for RankServer {
             return Err(Status::invalid_argument("the first message must be Hello"));
         };
         let (rank, commands) = self.admit(hello)?;
-        tokio::spawn(self.clone().read(rank, messages));
+        threads::spawn(self.clone().read(rank, messages));
         Ok(Response::new(commands))
     }
 }

@@ -66,7 +66,7 @@ impl EventLoop {
         self.evaluation = Some(pending.clone());
 
         let results = self.results.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             let computing = threads::run_blocking(move || {
                 pending.record();
             });

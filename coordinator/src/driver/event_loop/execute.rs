@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use futures::future::try_join_all;
-use tina_base::{RoundId, SampleId, Version};
+use tina_base::{RoundId, SampleId, Version, threads};
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
@@ -274,7 +274,7 @@ impl EventLoop {
         let scorer = self.scorer.clone();
         let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             let rankings = with_prompts
                 .into_iter()
                 .map(|(prompt, group)| scorer.rank_group(&tokenizer, prompt, group));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tina_base::{RoundId, Version};
+use tina_base::{RoundId, Version, threads};
 use tina_data::Prompt;
 use tina_run::{EndReason, StopCause, adapters::AdapterChange};
 use tina_scheduler::{EvalDone, Event, StepDone};
@@ -22,7 +22,7 @@ impl EventLoop {
             return;
         };
         let results = self.results.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             while let Some(command) = caller.next_command().await {
                 let _ = results.send(TaskResult::Command(command));
             }
@@ -78,7 +78,7 @@ impl EventLoop {
         self.policies.write_now(self.scheduler.steps_done());
         let (notify, saved) = oneshot::channel();
         self.policies.change(AdapterChange::Flush(notify));
-        tokio::spawn(async move {
+        threads::spawn(async move {
             // If writing fails, the run ends with that error.
             if saved.await.is_ok() {
                 caller.send(CallerEvent::Adapter);

@@ -1,7 +1,7 @@
 //! Sends recorded steps to a learner whose checkpoint is older than the journal. Nothing is sampled or
 //! scored again, and each step has the settings that it was trained with.
 
-use tina_base::{RoundId, Version};
+use tina_base::{RoundId, Version, threads};
 use tina_results::Group;
 use tina_run::{
     journal::{JournalError, JournalReader, PromptRow, UpdateRecord},
@@ -52,7 +52,7 @@ impl EventLoop {
 
         let journal = self.shared.journal.clone();
         let results = self.results.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             let stored = journal.read(move |reader| StoredBatch::read(reader, held, stage));
             let _ = results.send(match stored.await {
                 Ok(batch) => TaskResult::Replay(stream, batch),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
 
 use futures::future::OptionFuture;
-use tina_base::{Purpose, RoundId};
+use tina_base::{Purpose, RoundId, threads};
 use tina_config::ENVIRONMENT_REWARD;
 use tina_results::Completion;
 use tina_run::journal::{JournalError, JournalReader, PromptRow};
@@ -181,7 +181,7 @@ impl EventLoop {
         let scorer = self.scorer.clone();
         let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
             if let Err(error) = scorer.score(tokenizer, unscored, done).await {
                 let _ = results.send(TaskResult::Failed(error.into()));
@@ -262,7 +262,7 @@ impl EventLoop {
         let scorer = self.scorer.clone();
         let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             let _ = results.send(match scorer.retry(tokenizer, held, &rewards).await {
                 Ok(scored) => TaskResult::Scored(scored, Duration::ZERO),
                 Err(error) => TaskResult::Failed(error.into()),
@@ -275,7 +275,7 @@ impl EventLoop {
         let scorer = self.scorer.clone();
         let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        tokio::spawn(async move {
+        threads::spawn(async move {
             let _ = results.send(match scorer.probe(tokenizer, &controls, &rewards).await {
                 Ok(result) => TaskResult::Probed(round, result),
                 Err(error) => TaskResult::Failed(error.into()),

@@ -10,6 +10,7 @@ use std::{
 };
 
 use serde_json::Value;
+use tina_base::threads;
 use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
     time::sleep,
@@ -81,7 +82,7 @@ impl Slots {
         });
 
         for _ in 0..slots {
-            tokio::spawn(serve(pool.clone()));
+            threads::spawn(serve(pool.clone()));
         }
         Self {
             jobs,
