@@ -156,6 +156,10 @@ impl ChatTemplate {
 /// Replaces each `{% generation %}` block of a chat template with a block that has no effect.
 /// `transformers` uses that tag to mark the assistant's text for training.
 fn without_generation_marks(template: &str) -> Result<String> {
+    // Most templates have no such block, and compiling the regex takes longer than parsing them.
+    if !template.contains("endgeneration") {
+        return Ok(template.to_owned());
+    }
     let marks = Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}")
         .map_err(|error| ModelError::Template(error.to_string()))?;
     let replaced = marks.replace_all(template, |found: &regex::Captures<'_>| {

@@ -62,7 +62,7 @@ pub(super) fn insert(db: &Transaction<'_>, into: &str, values: &[&dyn ToSql]) ->
     let sum = checksums::compute(values)?;
     let marks = "?, ".repeat(values.len());
     let all = values.iter().copied().chain([&sum as &dyn ToSql]);
-    db.prepare(&format!("{into} VALUES ({marks}?)"))?
+    db.prepare_cached(&format!("{into} VALUES ({marks}?)"))?
         .execute(params_from_iter(all))?;
     Ok(())
 }
