@@ -19,7 +19,7 @@
 //! - [`row_selection`]: the rows of a gradient that gradient filtering keeps
 //! - [`distribution`]: sampling a token from logits, and log-probs
 //! - [`math`]: exp, dot products and sums in lanes of 16
-//! - [`scatter`]: pseudo-random numbers from a position
+//! - [`scatter`]: pseudo-random numbers from a position; [`random`]: random weights and bootstrap samples
 //!
 //! Vectorized loops are compiled three times (AVX-512, AVX2 + FMA, the target's baseline), and
 //! [`simd_level()`] chooses one at run time. All three give bit-identical results, with one
@@ -43,6 +43,7 @@ pub mod math;
 pub mod matmul;
 pub mod memory;
 pub mod operations;
+pub mod random;
 pub mod rounding;
 pub mod row_selection;
 pub mod rows;

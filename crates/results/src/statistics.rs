@@ -4,9 +4,8 @@
 //! completions of one example are not independent evidence of performance on other examples.
 //! Unscored completions count as incorrect here, and reports also list them separately.
 
-use rand::{Rng as _, SeedableRng as _};
-use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
+use tina_kernels::random::bootstrap_means;
 use tina_proto::v1;
 
 const RESAMPLES: usize = 10_000;
@@ -252,15 +251,7 @@ fn bootstrap(values: &[f64]) -> (f64, f64) {
     if flat && let Some(&value) = values.first() {
         return (value, value);
     }
-    let mut rng = ChaCha8Rng::seed_from_u64(SEED);
-    let count = values.len();
-    let mut means: Vec<f64> = (0..RESAMPLES)
-        .map(|_| {
-            let sum: f64 = (0..count).map(|_| values[rng.random_range(0..count)]).sum();
-            sum / count as f64
-        })
-        .collect();
-    means.sort_unstable_by(f64::total_cmp);
+    let means = bootstrap_means(values, RESAMPLES, SEED);
     let tail = RESAMPLES / 40;
     (means[tail], means[RESAMPLES - 1 - tail])
 }

@@ -5,6 +5,7 @@
 //!   `rules` define what an answer is.
 //! - `math` parses and compares mathematical expressions. [`MathConfig`] reproduces math-verify.
 //! - `number` extracts exact numbers from text.
+//! - [`similarity`] gives partial credit: chrF, ROUGE-L and edit distances.
 //!
 //! Verification is deterministic, and takes bounded work for any input.
 
@@ -12,6 +13,7 @@ mod answer;
 mod math;
 mod number;
 mod pattern;
+pub mod similarity;
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 

@@ -1,11 +1,14 @@
 //! Random weights of a given shape, for tests and benchmarks of all crates.
 
 use candle_core::{Device, Tensor};
-use rand::{Rng as _, SeedableRng as _};
-use rand_chacha::ChaCha8Rng;
 use rayon::prelude::*;
 
-use crate::{config::ModelConfig, error::Result, kernels::scatter::mix, weights::MapWeights};
+use crate::{
+    config::ModelConfig,
+    error::Result,
+    kernels::{random, scatter::mix},
+    weights::MapWeights,
+};
 
 impl MapWeights {
     /// Creates random weights, sampled uniformly with a variance of 1 / width so that activations
@@ -33,8 +36,6 @@ impl MapWeights {
 /// Samples a tensor uniformly from `around ± spread`. The values depend only on `name` and `seed`.
 pub fn uniform(name: &str, shape: &[usize], around: f32, spread: f32, seed: u64) -> Result<Tensor> {
     let own_seed = name.bytes().fold(seed, |h, b| mix(h ^ u64::from(b)));
-    let mut rng = ChaCha8Rng::seed_from_u64(own_seed);
-    let values = (0..shape.iter().product()).map(|_| around + rng.random_range(-spread..spread));
-    let values: Vec<f32> = values.collect();
+    let values = random::uniform(shape.iter().product(), around, spread, own_seed);
     Ok(Tensor::from_vec(values, shape, &Device::Cpu)?)
 }

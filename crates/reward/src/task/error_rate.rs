@@ -1,5 +1,7 @@
 //! Character and word error rates: the edit distance to a reference, divided by its length.
 
+use tina_verifier::similarity::{character_edits, word_edits};
+
 use crate::task::output::normalize;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -11,27 +13,24 @@ pub struct Errors {
 impl Errors {
     /// Counts the character edits to the nearest reference. Case, accents and punctuation count.
     pub fn in_characters(text: &str, references: &[&str]) -> Self {
-        Self::nearest(text, references, |text| normalize(text).chars().collect())
-    }
-
-    pub(crate) fn in_words(text: &str, references: &[&str]) -> Self {
-        Self::nearest(text, references, |text| {
-            normalize(text)
-                .split_whitespace()
-                .map(str::to_owned)
-                .collect()
+        Self::nearest(text, references, |text, reference| Self {
+            edits: character_edits(text, reference),
+            length: reference.chars().count(),
         })
     }
 
-    fn nearest<T: PartialEq>(text: &str, references: &[&str], split: fn(&str) -> Vec<T>) -> Self {
-        let units = split(text);
-        let all = references.iter().map(|reference| {
-            let reference = split(reference);
-            Self {
-                edits: strsim::generic_levenshtein(&units, &reference),
-                length: reference.len(),
-            }
-        });
+    pub(crate) fn in_words(text: &str, references: &[&str]) -> Self {
+        Self::nearest(text, references, |text, reference| Self {
+            edits: word_edits(text, reference),
+            length: reference.split_whitespace().count(),
+        })
+    }
+
+    fn nearest(text: &str, references: &[&str], count: fn(&str, &str) -> Self) -> Self {
+        let text = normalize(text);
+        let all = references
+            .iter()
+            .map(|reference| count(&text, &normalize(reference)));
         all.min_by_key(|errors| errors.edits).unwrap_or_default()
     }
 

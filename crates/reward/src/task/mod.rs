@@ -3,11 +3,10 @@
 //! measured. A config names its task in `data.task`.
 //!
 //! - Each task is one module that implements [`Task`], and has a [`TaskName`].
-//! - `matches` counts true and false positives for F1 scores. `chrf`, `rouge` and `error_rate`
-//!   compare texts. `output` finds the answer in a completion.
+//! - `matches` counts true and false positives for F1 scores, and `error_rate` counts edits.
+//!   `output` finds the answer in a completion.
 
 mod answer;
-mod chrf;
 mod document;
 mod entities;
 mod error_rate;
@@ -18,7 +17,6 @@ mod output;
 mod reasoning;
 mod record;
 mod rewrite;
-mod rouge;
 mod score;
 mod text;
 

@@ -1,9 +1,9 @@
 //! Free text, such as a summary, a reply or a translation. It is measured by its overlap with the
 //! references.
 
-use crate::task::{
-    Description, Metric, MetricName, Output, RawTarget, Task, chrf::Chrf, is_named, rouge::rouge_l,
-};
+use tina_verifier::similarity::{Chrf, rouge_l};
+
+use crate::task::{Description, Metric, MetricName, Output, RawTarget, Task, is_named};
 
 /// Words in the names of columns with summaries.
 pub const SUMMARIES: [&str; 5] = ["summary", "summaries", "highlights", "abstract", "tldr"];

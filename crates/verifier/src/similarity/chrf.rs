@@ -8,11 +8,11 @@ const BETA_SQUARED: f64 = 4.0;
 
 /// The number of n-grams in the output, in the reference and in both, for each order.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Chrf([[usize; 3]; MAX_ORDER]);
+pub struct Chrf([[usize; 3]; MAX_ORDER]);
 
 impl Chrf {
     /// Compares a text with the reference that suits it best.
-    pub(crate) fn new(text: &str, references: &[&str]) -> Self {
+    pub fn new(text: &str, references: &[&str]) -> Self {
         let all = references
             .iter()
             .map(|reference| Self::from_texts(text, reference));
@@ -56,7 +56,7 @@ impl Chrf {
     }
 
     /// Returns the score of a corpus, which sums the counts before it divides them.
-    pub(crate) fn corpus_score(all: impl Iterator<Item = Self>) -> f64 {
+    pub fn corpus_score(all: impl Iterator<Item = Self>) -> f64 {
         let mut total = Self::default();
         for one in all {
             for (sum, count) in total
@@ -71,7 +71,7 @@ impl Chrf {
         total.score()
     }
 
-    pub(crate) fn score(self) -> f64 {
+    pub fn score(self) -> f64 {
         let (mut precision, mut recall, mut orders) = (0.0, 0.0, 0.0);
         for [predicted, expected, matched] in self.0 {
             if predicted > 0 && expected > 0 {

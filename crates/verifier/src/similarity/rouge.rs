@@ -2,7 +2,7 @@
 //! sees only ASCII letters and digits, so chrF is the better measure for other scripts.
 
 /// Returns the F-measure of the longest common subsequence of words, with the best reference.
-pub(crate) fn rouge_l(text: &str, references: &[&str]) -> f64 {
+pub fn rouge_l(text: &str, references: &[&str]) -> f64 {
     let text = words(text);
     let scores = references.iter().map(|reference| {
         let reference = words(reference);

@@ -1,0 +1,18 @@
+//! Measures how close a text is to a reference, for tasks that have no single correct answer.
+
+mod chrf;
+mod rouge;
+
+pub use self::{chrf::Chrf, rouge::rouge_l};
+
+/// Returns the Levenshtein distance between two texts, in characters.
+pub fn character_edits(text: &str, reference: &str) -> usize {
+    let [text, reference] = [text, reference].map(|text| Vec::from_iter(text.chars()));
+    strsim::generic_levenshtein(&text, &reference)
+}
+
+/// Returns the Levenshtein distance between two texts, in words that whitespace separates.
+pub fn word_edits(text: &str, reference: &str) -> usize {
+    let [text, reference] = [text, reference].map(|text| Vec::from_iter(text.split_whitespace()));
+    strsim::generic_levenshtein(&text, &reference)
+}
