@@ -39,6 +39,16 @@ impl SimdLevel {
     /// All SIMD levels, from the most basic to the most advanced.
     pub const ALL: [Self; 4] = [Self::Portable, Self::Avx2, Self::Avx512, Self::Avx512Bf16];
 
+    /// Returns the levels that this processor supports.
+    pub fn supported() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().filter(|level| *level <= highest())
+    }
+
+    /// Kernels that are given a level call this before they use its instructions.
+    pub(crate) fn assert_supported(self) {
+        assert!(self <= highest(), "this processor doesn't support {self:?}");
+    }
+
     /// The value of [`LEVEL_VARIABLE`] that selects this level.
     pub fn name(self) -> &'static str {
         match self {
@@ -99,7 +109,7 @@ fn best_simd_level() -> SimdLevel {
 }
 
 #[cfg(target_arch = "x86_64")]
-pub(super) fn highest() -> SimdLevel {
+fn highest() -> SimdLevel {
     let avx2 = is_x86_feature_detected!("avx2")
         && is_x86_feature_detected!("fma")
         && is_x86_feature_detected!("f16c");
@@ -119,7 +129,7 @@ pub(super) fn highest() -> SimdLevel {
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-pub(super) fn highest() -> SimdLevel {
+fn highest() -> SimdLevel {
     SimdLevel::Portable
 }
 

@@ -37,6 +37,9 @@ pub mod blocks;
 pub mod delta_net;
 pub mod distribution;
 pub mod elementwise;
+#[cfg(test)]
+#[path = "../tests/floats.rs"]
+mod floats;
 mod level;
 pub mod lora_update;
 pub mod math;
@@ -54,13 +57,6 @@ pub use self::{
     level::{LEVEL_VARIABLE, SimdLevel, UnsupportedSimdLevel, check_simd_level, simd_level},
     matmul::numerics,
 };
-
-#[cfg(test)]
-pub(crate) fn levels() -> impl Iterator<Item = SimdLevel> {
-    SimdLevel::ALL
-        .into_iter()
-        .filter(|l| *l <= level::highest())
-}
 
 /// Defines a function that is compiled once per [`SimdLevel`], with the version chosen at run time.
 /// Functions that it calls must be `#[inline(always)]` to be compiled with the same SIMD

@@ -108,7 +108,9 @@ pub fn backward(
     );
 }
 
-pub(super) fn backward_at(
+/// Runs [`backward`] at the given SIMD level, or at the one in use if that is lower. The work is
+/// divided as for this many `threads`.
+pub fn backward_at(
     level: SimdLevel,
     unit: Option<MatrixUnit>,
     threads: usize,

@@ -121,7 +121,8 @@ pub fn attend(
     attend_at(simd_level(), pages, layer, spans, q, out, stats);
 }
 
-pub(super) fn attend_at(
+/// Runs [`attend`] at the given SIMD level, or at the one in use if that is lower.
+pub fn attend_at(
     level: SimdLevel,
     pages: &Pages,
     layer: usize,

@@ -35,19 +35,17 @@ mod prefill;
 mod query_row;
 mod strip;
 mod strip_amx;
-#[cfg(test)]
-mod tests;
 mod tile;
 
 use std::{cell::RefCell, ops::Range};
 
 use self::pages::Aligned;
 pub use self::{
-    backward::backward,
+    backward::{backward, backward_at},
     dtype::KvDtype,
-    forward::{Span, attend},
+    forward::{Span, attend, attend_at},
     pages::{PAGE, PagePositions, Pages},
-    pass::forward,
+    pass::{forward, forward_at},
 };
 
 /// The number of key positions in one chunk of the online softmax. Changing the chunk size changes
@@ -83,7 +81,7 @@ impl Heads {
     }
 
     /// The number of query heads per KV head, which is the group size of grouped-query attention.
-    fn group_size(&self) -> usize {
+    pub fn group_size(&self) -> usize {
         self.queries / self.keys
     }
 

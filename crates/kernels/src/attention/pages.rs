@@ -377,3 +377,30 @@ dispatch_simd! {
     /// `Some`.
     pub(super) fn transpose(rows: &[Option<&[f32]>; LANES], width: usize, to: &mut [f32]) = transpose_body
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::floats::values;
+
+    #[test]
+    fn a_copy_of_a_page_is_whole_and_its_own() {
+        let heads = Heads {
+            queries: 2,
+            keys: 1,
+            width: 8,
+        };
+        let mut pages = Pages::new(heads, KvDtype::F16, 2, 1);
+        let (a, b) = (pages.grow().start, pages.grow().start);
+        let [k, v] = [1, 2].map(|seed| values(PAGE * heads.key_row(), seed));
+        for layer in 0..2 {
+            pages.write(layer, &[a], 0, &k, &v);
+        }
+        pages.copy(a, b);
+        assert_eq!(pages.page(1, a), pages.page(1, b));
+        pages.write(1, &[b], 3, &v[..8], &k[..8]);
+        assert_ne!(pages.page(1, a), pages.page(1, b));
+        assert_eq!(pages.page(0, a), pages.page(0, b));
+        assert!(PagePositions::new(vec![(a, 3), (a, 4)]).is_none());
+    }
+}

@@ -65,7 +65,8 @@ pub fn forward(rows: AttentionRows<'_>, out: &mut [f32], stats: Option<&mut [f32
     forward_at(simd_level(), rows, out, stats);
 }
 
-pub(super) fn forward_at(
+/// Runs [`forward`] at the given SIMD level, or at the one in use if that is lower.
+pub fn forward_at(
     level: SimdLevel,
     rows: AttentionRows<'_>,
     out: &mut [f32],

@@ -1,5 +1,5 @@
 use super::*;
-use crate::levels;
+use crate::SimdLevel;
 
 const HEADS: DeltaHeads = DeltaHeads {
     keys: 2,
@@ -127,7 +127,7 @@ fn a_sequence_has_the_same_bits_in_pieces_and_at_every_level() {
     assert_eq!(pieces[..23 * width], whole[..23 * width]);
     assert_eq!(pieces[40 * width..], whole[40 * width..]);
 
-    for level in levels() {
+    for level in SimdLevel::supported() {
         let mut found = vec![0.0; 20 * width];
         for head in 0..HEADS.values {
             let mut state = vec![0.0; HEADS.head_state()];

@@ -23,11 +23,11 @@ const TASK: usize = TILE_GROUPS * LANES;
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
 pub fn lora_gradient(u: &[f32], rank: usize, x: &[f32], scale: f32, out: &mut [f32]) {
-    gradient_at(simd_level(), u, rank, x, scale, out);
+    lora_gradient_at(simd_level(), u, rank, x, scale, out);
 }
 
-/// Runs [`lora_gradient`] at the given SIMD level, which the processor must support.
-pub(super) fn gradient_at(
+/// Runs [`lora_gradient`] at the given SIMD level, and panics if the processor doesn't support it.
+pub fn lora_gradient_at(
     level: SimdLevel,
     u: &[f32],
     rank: usize,
@@ -35,6 +35,7 @@ pub(super) fn gradient_at(
     scale: f32,
     out: &mut [f32],
 ) {
+    level.assert_supported();
     let rows = u.len().checked_div(rank).unwrap_or(0);
     let n = out.len().checked_div(rank).unwrap_or(0);
     assert!(

@@ -24,8 +24,6 @@ mod packed;
 #[cfg(not(target_arch = "aarch64"))]
 mod plain;
 mod quantised;
-#[cfg(test)]
-pub(crate) mod tests;
 mod tile;
 
 use std::cell::RefCell;
@@ -41,7 +39,7 @@ pub use self::{
         AmxUnavailable, MatrixUnit, TiledRows, amx_fallback, has_amx_instructions,
         is_amx_requested, matrix_unit,
     },
-    lora_gradient::lora_gradient,
+    lora_gradient::{lora_gradient, lora_gradient_at},
     packed::{FrozenMatrix, Packed, WeightFormat},
 };
 use super::{
@@ -161,7 +159,8 @@ pub fn matmul(x: MatmulInput<'_>, w: &FrozenMatrix, out: &mut [f32], epilogue: E
     matmul_at(simd_level(), x, w, out, epilogue);
 }
 
-fn matmul_at(
+/// Runs [`matmul`] at the given SIMD level, and panics if the processor doesn't support it.
+pub fn matmul_at(
     level: SimdLevel,
     x: MatmulInput<'_>,
     w: &FrozenMatrix,
@@ -198,7 +197,8 @@ pub fn matmul_scaled_tiles(x: &TiledRows, w: &Packed, out: &mut [f32], scale: f3
     }
 }
 
-fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
+/// Runs [`matmul_scaled`] at the given SIMD level, and panics if the processor doesn't support it.
+pub fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     let epilogue = Epilogue::default();
     multiply(
         level,
@@ -280,6 +280,7 @@ fn first<T: Clone + Default>(buffer: &mut Vec<T>, len: usize) -> &mut [T] {
 /// Panics if the processor doesn't support this arithmetic, or if a term of the epilogue has the
 /// wrong shape.
 fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, epilogue: &Epilogue<'_>) {
+    level.assert_supported();
     assert!(
         kind != Kind::Dot || level == SimdLevel::Avx512Bf16,
         "matmul: this processor has no bf16 dot products"

@@ -45,18 +45,6 @@ thread_local! {
     static FACTOR: RefCell<SplitFactor> = RefCell::default();
 }
 
-/// Returns the emulation, and also the hardware if this machine has it.
-#[cfg(test)]
-pub(crate) fn units() -> Vec<MatrixUnit> {
-    match unit::enable_amx() {
-        Ok(hardware) => vec![MatrixUnit::Emulated, hardware],
-        Err(AmxUnavailable::NoInstructions | AmxUnavailable::Refused(_)) => {
-            vec![MatrixUnit::Emulated]
-        }
-        Err(error) => panic!("{error}"),
-    }
-}
-
 /// The unit that multiplies AMX weights. The emulation lets any processor do so.
 pub(super) fn unit_in_use() -> MatrixUnit {
     matrix_unit().unwrap_or(MatrixUnit::Emulated)

@@ -3,10 +3,8 @@
 use super::*;
 use crate::{
     bf16::{round, widen},
-    matmul::{
-        Addend, LoraTerm, WeightFormat,
-        tests::{bits, values},
-    },
+    floats::{bits, values},
+    matmul::{Addend, LoraTerm, WeightFormat},
 };
 
 fn rounded(value: f32) -> f32 {
@@ -79,7 +77,7 @@ fn matmuls_with_lora_give_the_scalar_bits() {
             stride: rank + 3,
             b: &Packed::transposed(&b, columns, rank),
         };
-        for unit in units() {
+        for unit in MatrixUnit::available().unwrap() {
             let nans = vec![f32::NAN; before.len()];
             for (add, mut out) in [(Addend::Out, before.clone()), (Addend::Rows(&before), nans)] {
                 let epilogue = Epilogue {
@@ -113,7 +111,7 @@ fn matmuls_with_a_factor_give_the_scalar_bits() {
         }
 
         let a = Packed::transposed(&a, rank, inner);
-        for unit in units() {
+        for unit in MatrixUnit::available().unwrap() {
             let mut out = vec![f32::NAN; rows * rank];
             multiply_factor(unit, &tiled(&x, inner), &a, &mut out, 1.7);
             assert_eq!(bits(&out), bits(&expected), "{unit:?} {rows} {inner}");
@@ -132,7 +130,7 @@ fn one_update_at_the_papers_learning_rate_changes_the_output() {
     let updated: Vec<f32> = a.iter().map(|a| a + 1e-6).collect();
     let x = tiled(&[1.0; INNER], INNER);
 
-    for unit in units() {
+    for unit in MatrixUnit::available().unwrap() {
         let [before, after] = [&a, &updated].map(|a| {
             let mut out = [0.0; RANK];
             multiply_factor(unit, &x, &Packed::transposed(a, RANK, INNER), &mut out, 1.0);
@@ -149,7 +147,7 @@ fn one_update_at_the_papers_learning_rate_changes_the_output() {
 fn reused_buffers_leave_nothing_in_the_padding() {
     let mut tiles = tiled(&[f32::NAN; 64 * 64], 64);
     tiles.fill(MatmulInput::F32(&[2.0; 3 * 5]), 5);
-    for unit in units() {
+    for unit in MatrixUnit::available().unwrap() {
         let poison = Packed::direct(&[f32::NAN; 64 * 64], 64, 64);
         multiply_factor(unit, &tiled(&[1.0; 64], 64), &poison, &mut [0.0; 64], 1.0);
 

@@ -16,6 +16,22 @@ pub enum MatrixUnit {
     Emulated,
 }
 
+impl MatrixUnit {
+    /// Returns the emulation, and also the hardware if this process may use it.
+    ///
+    /// # Errors
+    /// When the hardware fails its self-test.
+    pub fn available() -> Result<Vec<Self>, AmxUnavailable> {
+        match enable_amx() {
+            Ok(hardware) => Ok(vec![Self::Emulated, hardware]),
+            Err(AmxUnavailable::NoInstructions | AmxUnavailable::Refused(_)) => {
+                Ok(vec![Self::Emulated])
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
 /// A value of this type exists only after the operating system has allowed the use of AMX.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AmxPermission(());
@@ -75,7 +91,7 @@ fn choice() -> &'static Choice {
 }
 
 /// Returns the hardware unit, once it is allowed and has passed its self-test.
-pub(super) fn enable_amx() -> Result<MatrixUnit, AmxUnavailable> {
+fn enable_amx() -> Result<MatrixUnit, AmxUnavailable> {
     request_permission()?;
     let unit = MatrixUnit::Amx(AmxPermission(()));
     self_test::compare_with_model(&self_test::results(unit))?;

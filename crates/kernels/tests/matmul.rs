@@ -1,24 +1,16 @@
-use super::{super::levels, lora_gradient::gradient_at, *};
-use crate::blocks::{BLOCK, Bits, Blocks};
+//! Compares matmuls with a computation in f64, and with scalar references bit for bit.
 
-pub(crate) fn values(n: usize, seed: u32) -> Vec<f32> {
-    let mut state = seed.wrapping_mul(2_654_435_761).max(1);
-    (0..n)
-        .map(|_| {
-            state ^= state << 13;
-            state ^= state >> 17;
-            state ^= state << 5;
-            (state as f32 / u32::MAX as f32) - 0.5
-        })
-        .collect()
-}
+use half::bf16;
+use tina_kernels::{
+    SimdLevel,
+    blocks::{BLOCK, Bits, Blocks},
+    matmul::*,
+};
+
+use crate::floats::{bits, values};
 
 fn coarse(values: &[f32]) -> Vec<f32> {
     values.iter().map(|v| bf16::from_f32(*v).to_f32()).collect()
-}
-
-pub(super) fn bits(values: &[f32]) -> Vec<u32> {
-    values.iter().map(|v| v.to_bits()).collect()
 }
 
 /// Test shapes as (rows, K, N). They cover full and partial tiles, one panel and many, K larger
@@ -161,7 +153,8 @@ const FORMATS: [WeightFormat; 5] = [
 
 /// The SIMD levels of this machine that support a weight format.
 fn levels_of(format: WeightFormat) -> impl Iterator<Item = SimdLevel> {
-    levels().filter(move |level| format != WeightFormat::Bf16 || *level == SimdLevel::Avx512Bf16)
+    SimdLevel::supported()
+        .filter(move |level| format != WeightFormat::Bf16 || *level == SimdLevel::Avx512Bf16)
 }
 
 #[test]
@@ -199,7 +192,7 @@ fn fused_multiply_adds_give_the_scalar_bits_at_every_level() {
             let sum = (0..k).fold(0f32, |a, i| x[r * k + i].mul_add(w[i * n + c], a));
             want[r * n + c] = extras.follow(r, c, sum);
         }
-        for level in levels() {
+        for level in SimdLevel::supported() {
             let mut out = vec![0f32; m * n];
             matmul_at(
                 level,
@@ -222,7 +215,7 @@ fn dot_step(sum: f32, x: [f32; 2], w: [f32; 2]) -> f32 {
 #[test]
 fn the_dot_product_gives_its_scalar_reference_bits() {
     let level = SimdLevel::Avx512Bf16;
-    if levels().all(|l| l != level) {
+    if SimdLevel::supported().all(|l| l != level) {
         return;
     }
     for (m, k, n) in SHAPES {
@@ -414,7 +407,7 @@ fn check_blocks(
             assert!(error < tolerance, "{m} {k} {n}: {error}");
             want[r * n + c] = extras.follow(r, c, sum);
         }
-        for level in levels() {
+        for level in SimdLevel::supported() {
             let mut out = vec![f32::NAN; m * n];
             matmul_at(
                 level,
@@ -562,7 +555,7 @@ fn the_epilogue_can_accumulate_into_the_output() {
 fn a_scaled_matmul_overwrites_the_output_with_the_scaled_result() {
     let (m, k, n) = (5, 24, 20);
     let (x, w) = (values(m * k, 14), Packed::direct(&values(k * n, 15), k, n));
-    for level in levels() {
+    for level in SimdLevel::supported() {
         let at = |scale, from: f32| {
             let mut out = vec![from; m * n];
             matmul_scaled_at(level, &x, &w, &mut out, scale);
@@ -627,10 +620,23 @@ fn lora_gradients_give_the_scalar_bits_at_every_level() {
             let sum = (0..rows).fold(0f32, step);
             want[r * n + c] = 0.75f32.mul_add(sum, want[r * n + c]);
         }
-        for level in levels() {
+        for level in SimdLevel::supported() {
             let mut out = before.clone();
-            gradient_at(level, &u, rank, &x, 0.75, &mut out);
+            lora_gradient_at(level, &u, rank, &x, 0.75, &mut out);
             assert_eq!(bits(&out), bits(&want), "{rows} {rank} {n} {level:?}");
         }
+    }
+}
+
+#[test]
+fn a_level_that_the_processor_lacks_is_rejected() {
+    let w = Packed::direct(&[1.0; 16], 1, 16);
+    for level in SimdLevel::ALL {
+        let product = || matmul_scaled_at(level, &[1.0], &w, &mut [0.0; 16], 1.0);
+        let gradient = || lora_gradient_at(level, &[1.0], 1, &[1.0], 1.0, &mut [0.0]);
+
+        let is_supported = SimdLevel::supported().any(|supported| supported == level);
+        assert_eq!(std::panic::catch_unwind(product).is_ok(), is_supported);
+        assert_eq!(std::panic::catch_unwind(gradient).is_ok(), is_supported);
     }
 }

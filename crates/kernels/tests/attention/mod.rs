@@ -1,6 +1,8 @@
 //! Compares attention with a computation in f64, and checks that every way to compute a row gives the same bits.
-use super::{backward::backward_at, forward::attend_at, pass::forward_at, *};
-use crate::{SimdLevel, matmul::MatrixUnit, simd_level};
+
+use tina_kernels::{SimdLevel, attention::*, matmul::MatrixUnit, simd_level};
+
+use crate::floats::bits;
 
 mod amx;
 
@@ -39,10 +41,6 @@ fn own(start: usize, len: usize) -> Segment {
         len,
         prefix: Vec::new(),
     }
-}
-
-fn bits(m: &[f32]) -> Vec<u32> {
-    m.iter().map(|x| x.to_bits()).collect()
 }
 
 /// Selects rows of a matrix.
@@ -311,7 +309,7 @@ fn an_f16_cache_is_half_as_large_and_gives_the_same_bits_at_every_level() {
         table,
         window: NO_WINDOW,
     };
-    for level in crate::levels() {
+    for level in SimdLevel::supported() {
         let mut out = vec![0.0; x.q.len()];
         attend_at(level, &pages, 0, &[span], &x.q, &mut out, None);
         assert_eq!(bits(&out), want, "{level:?}");
@@ -359,23 +357,6 @@ fn what_stands_beyond_a_sequence_is_never_looked_at() {
         attend_at(simd_level(), &pages, 0, &[span], &x.q, &mut out, None);
         assert_eq!(bits(&out), want);
     }
-}
-
-#[test]
-fn a_copy_of_a_page_is_whole_and_its_own() {
-    let heads = shape(2, 1, 8);
-    let mut pages = Pages::new(heads, KvDtype::F16, 2, 1);
-    let (a, b) = (pages.grow().start, pages.grow().start);
-    let x = inputs(heads, 16, NO_WINDOW);
-    for layer in 0..2 {
-        pages.write(layer, &[a], 0, &x.k, &x.v);
-    }
-    pages.copy(a, b);
-    assert_eq!(pages.page(1, a), pages.page(1, b));
-    pages.write(1, &[b], 3, &x.v[..8], &x.k[..8]);
-    assert_ne!(pages.page(1, a), pages.page(1, b));
-    assert_eq!(pages.page(0, a), pages.page(0, b));
-    assert!(PagePositions::new(vec![(a, 3), (a, 4)]).is_none());
 }
 
 /// Returns the gradients with respect to q, k and v, using `probe` as the gradient of the attention

@@ -1,7 +1,7 @@
 //! Tests the backward pass on the emulation of AMX, and also on the hardware if this machine has it.
 
 use super::*;
-use crate::matmul::{amx::units, tests::values};
+use crate::floats::values;
 
 /// Returns the Euclidean distance of two vectors, relative to the length of the second.
 fn relative_error(got: &[f32], want: &[f32]) -> f32 {
@@ -53,7 +53,7 @@ fn gradients_are_those_in_f32_to_the_precision_of_bf16_however_they_are_shared_o
                 assert!((a - b).abs() < 0.02 * largest, "{heads:?} {index}: {a} {b}");
             }
         }
-        for unit in units() {
+        for unit in MatrixUnit::available().unwrap() {
             for (again, got) in on(unit, 1000).iter().zip(&got) {
                 assert_eq!(bits(again), bits(got), "{heads:?} {window} {unit:?}");
             }
@@ -88,7 +88,7 @@ fn a_branch_may_leave_its_prefix_behind_its_window() {
 fn assert_close_to_f32(x: &Inputs, heads: Heads, segments: &[Segment], probe: &[f32]) {
     let how = (simd_level(), 1);
     let want = gradients(x, heads, segments, probe, how);
-    for unit in units() {
+    for unit in MatrixUnit::available().unwrap() {
         let got = gradients_on(Some(unit), x, heads, segments, probe, how);
         for (name, (got, want)) in ["q", "k", "v"].iter().zip(got.iter().zip(&want)) {
             let error = relative_error(got, want);
@@ -103,7 +103,7 @@ fn a_nan_reaches_the_gradients_and_none_stays_in_the_buffers() {
     let x = random_inputs(heads, 45, NO_WINDOW);
     let probe = values(x.q.len(), 4);
     let poison = vec![f32::NAN; x.q.len()];
-    for unit in units() {
+    for unit in MatrixUnit::available().unwrap() {
         let with = |probe| gradients_on(Some(unit), &x, heads, &segments, probe, (simd_level(), 1));
         let before = with(&probe);
         assert!(with(&poison).iter().flatten().all(|d| d.is_nan()));
