@@ -228,7 +228,8 @@ def run(plan: Plan, workspace: Workspace) -> None:
     step(".ci/docs", "--links")
     step("python3", "bench/figures/render.py", "--check")
     if plan.has_rust_changes:
-        step("cargo", "clippy", *package_options(plan.packages), "--all-targets", "--", "-D", "warnings")
+        selection = [*package_options(plan.packages), "--all-targets", "--all-features"]
+        step("cargo", "clippy", *selection, "--", "-D", "warnings")
     run_tests(plan, workspace)
 
     for script in plan.scripts:

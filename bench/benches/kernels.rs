@@ -1,8 +1,8 @@
 //! Benchmarks of the CPU kernels. Throughput counts floating-point operations for matmuls, and
 //! bytes read or written for other kernels, so "Gelem/s" means GFLOP/s or GB/s.
 //!
-//!     cargo bench -p tina-model --bench kernels -- matmul
-//!     RAYON_NUM_THREADS=1 cargo bench -p tina-model --bench kernels
+//!     cargo bench -p tina-bench --features criterion --bench kernels -- matmul
+//!     RAYON_NUM_THREADS=1 cargo bench -p tina-bench --features criterion --bench kernels
 
 use std::{hint::black_box, time::Duration};
 
