@@ -8,6 +8,7 @@ mod names;
 mod parse;
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) use arithmetic::{from_bf16, to_bf16};
 
@@ -50,6 +51,8 @@ pub struct Kernel {
     pub(crate) code: Vec<Instruction>,
     /// A warp's initial registers. Constants are preloaded, and everything else is 0.
     pub(crate) registers: Registers,
+    /// The register files of earlier launches.
+    used_registers: Mutex<Vec<Registers>>,
     pub(crate) specials: Vec<(Special, Row)>,
     /// Offset and size of each parameter.
     pub parameters: Vec<(usize, usize)>,
@@ -60,6 +63,12 @@ pub struct Kernel {
 }
 
 impl Kernel {
+    /// Returns the register files that later warps may take over, because copying `registers` takes
+    /// longer than a small launch. As on a GPU, a register then starts with its last value.
+    pub(crate) fn used_registers(&self) -> MutexGuard<'_, Vec<Registers>> {
+        (self.used_registers.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The total size of the kernel's parameters, in bytes.
     pub fn parameter_bytes(&self) -> usize {
         self.parameters

@@ -61,9 +61,10 @@ pub(crate) struct Warp {
 impl Warp {
     pub(crate) fn new(kernel: &Kernel, index: usize, threads: usize) -> Self {
         let count = (threads - index * LANES).min(LANES);
+        let used = kernel.used_registers().pop();
         Self {
             index,
-            registers: kernel.registers.clone(),
+            registers: used.unwrap_or_else(|| kernel.registers.clone()),
             groups: Vec::new(),
             whole: ALL >> (LANES - count),
             phase: 0,
