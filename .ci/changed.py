@@ -20,6 +20,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 BINARY = "tina"
+# This package builds tests whose sources are in other packages.
+UNOPTIMISED_TESTS = "tina-unoptimised-tests"
 
 # These decide how every package is built or linted.
 WORKSPACE_FILES = {"Cargo.toml", "Cargo.lock", "clippy.toml", ".cargo/config.toml"}
@@ -103,16 +105,24 @@ def is_within(path: str, folder: str) -> bool:
 
 def read_packages() -> dict[str, Package]:
     packages = {}
+    sources = {}
     for package in json.loads(output("cargo", "metadata", "--no-deps", "--format-version=1"))["packages"]:
         targets = set()
         for target in package["targets"]:
             kind = target["kind"][0]
             if target["test"]:
                 targets.add("--lib" if kind.endswith("lib") else f"--{kind}={target['name']}")
+            if package["name"] == UNOPTIMISED_TESTS:
+                sources[f"--test={target['name']}"] = Path(target["src_path"]).resolve().relative_to(ROOT).as_posix()
 
         folder = Path(package["manifest_path"]).parent.relative_to(ROOT).as_posix()
         dependencies = {dependency["name"] for dependency in package["dependencies"] if "path" in dependency}
         packages[package["name"]] = Package(folder, dependencies, targets)
+
+    for option, source in sources.items():
+        for package in packages.values():
+            if is_within(source, package.folder):
+                package.targets.add(option)
     return packages
 
 
@@ -185,7 +195,7 @@ def make_plan(paths: set[str], workspace: Workspace) -> Plan:
 
 def package_options(names: Iterable[str]) -> list[str]:
     """Always selects the binary. Without it, dependencies would get fewer features, and be compiled again."""
-    return [f"--package={name}" for name in sorted({BINARY, *names})]
+    return [f"--package={name}" for name in sorted({BINARY, UNOPTIMISED_TESTS, *names})]
 
 
 def target_options(plan: Plan, workspace: Workspace) -> list[str]:
@@ -243,7 +253,7 @@ def left_to_the_gate(plan: Plan, workspace: Workspace) -> list[str]:
     left = ["the slow tests, rustdoc, the doctests and the quickstart"]
     if ALL_TESTS not in plan.end_to_end:
         left.append("the other end-to-end tests")
-    dependents = workspace.with_dependents(plan.packages) - plan.packages
+    dependents = workspace.with_dependents(plan.packages) - plan.packages - {UNOPTIMISED_TESTS}
     if plan.has_rust_changes and dependents:
         left.append("the tests of dependent packages: " + ", ".join(sorted(dependents)))
     if scripts := [script for script in SCRIPTS if script not in plan.scripts]:

@@ -28,6 +28,12 @@ def test_an_edit_runs_the_tests_of_its_package_and_subject(workspace: Workspace)
     assert "tina-coordinator" in left and "tina-sweep" in left and "tina-model" not in left
 
 
+def test_an_optimised_package_has_its_tests_built_by_another(workspace: Workspace) -> None:
+    plan = make_plan({"crates/model/src/decoder.rs"}, workspace)
+    assert changed.target_options(plan, workspace) == ["--test=main", "--test=model_integration", "--test=model_unit"]
+    assert f"--package={changed.UNOPTIMISED_TESTS}" in changed.package_options(plan.packages)
+
+
 def test_a_file_runs_the_tests_that_read_it(workspace: Workspace) -> None:
     assert make_plan({"CONTRIBUTING.md"}, workspace) == Plan()
     assert make_plan({"docs/keys.md"}, workspace) == Plan({"tina-config"})

@@ -2,6 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -36,7 +38,7 @@ const LAYERS: [(Layer, &str); 5] = [
     ),
     (
         Layer::DeveloperTool,
-        "bench fuzz gpu-emulator proto-codegen test-support",
+        "bench fuzz gpu-emulator proto-codegen test-support unoptimised-tests",
     ),
 ];
 
@@ -68,16 +70,19 @@ const WITHOUT_PROTO: [&str; 2] = ["data", "sweep"];
 /// The normal dependencies of each crate of the workspace, by their names without `tina-`.
 struct Workspace(BTreeMap<String, Vec<Value>>);
 
+fn packages() -> Vec<Value> {
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
+        .output()
+        .unwrap();
+    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+    metadata["packages"].as_array().unwrap().clone()
+}
+
 impl Workspace {
     fn read() -> Self {
-        let output = Command::new(env!("CARGO"))
-            .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
-            .output()
-            .unwrap();
-        let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
-
         let mut crates = BTreeMap::new();
-        for package in metadata["packages"].as_array().unwrap() {
+        for package in &packages() {
             let mut dependencies = package["dependencies"].as_array().unwrap().clone();
             dependencies.retain(|dependency| dependency["kind"].is_null());
             crates.insert(short_name(package).to_owned(), dependencies);
@@ -157,6 +162,36 @@ fn no_crate_depends_on_what_its_job_doesnt_need() {
     for name in WITHOUT_PROTO {
         let mut direct = workspace.0[name].iter().map(short_name);
         assert!(!direct.any(|used| used == "proto"), "{name} uses proto");
+    }
+}
+
+/// A crate with `test = false` or `autotests = false` would otherwise lose its tests without a word.
+#[test]
+fn the_tests_of_every_crate_are_built() {
+    let packages = packages();
+    let targets = packages
+        .iter()
+        .flat_map(|package| package["targets"].as_array().unwrap());
+    let source = |target: &Value| Path::new(target["src_path"].as_str().unwrap()).canonicalize();
+    let tested: BTreeSet<PathBuf> = targets
+        .filter(|target| target["test"] == true)
+        .map(|target| source(target).unwrap())
+        .collect();
+
+    for package in &packages {
+        let folder = Path::new(package["manifest_path"].as_str().unwrap()).with_file_name("");
+        let mut roots = vec![folder.join("src/lib.rs"), folder.join("tests/main.rs")];
+        for entry in fs::read_dir(folder.join("tests")).into_iter().flatten() {
+            roots.push(entry.unwrap().path().join("main.rs"));
+        }
+
+        for root in roots.iter().filter_map(|root| root.canonicalize().ok()) {
+            assert!(
+                tested.contains(&root),
+                "no test target builds {}",
+                root.display()
+            );
+        }
     }
 }
 

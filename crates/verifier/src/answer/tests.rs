@@ -10,7 +10,10 @@ use super::*;
 /// its pairs use SmolLM2's own answer as the reference answer.
 #[test]
 fn pairs_are_verified_as_labelled() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/answers");
+    let folder = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../crates/verifier/tests/answers"
+    );
     let mut wrong = Vec::new();
     let mut count = 0;
     let files = std::fs::read_dir(folder)
@@ -45,11 +48,14 @@ fn pairs_are_verified_as_labelled() {
 /// Checks the reward of each labelled pair, by category. An answer that the verifier can't score
 /// counts as incorrect.
 ///
-/// `TINA_PAIRS=FILE cargo test -p tina-verifier pairs -- --nocapture` checks another file, and prints the agreement for each
+/// `TINA_PAIRS=FILE cargo test -p tina-verifier --lib pairs -- --nocapture` checks another file, and prints the agreement for each
 /// value of the field `why`.
 #[test]
 fn pairs_of_each_category_get_the_expected_reward() {
-    let default = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/answers/collected.jsonl");
+    let default = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../crates/verifier/tests/answers/collected.jsonl"
+    );
     let path = std::env::var("TINA_PAIRS").unwrap_or_else(|_| default.to_owned());
     let mut kinds = std::collections::BTreeMap::<String, [usize; 2]>::new();
     for line in std::fs::read_to_string(path).unwrap().lines() {

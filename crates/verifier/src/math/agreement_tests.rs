@@ -6,7 +6,7 @@
 //! `.ci/nightly verifier` generates more cases and scores them with math-verify: `math_verify_cases.jsonl` has calls with
 //! various options, and `generated_cases.jsonl` whole completions. To check such files and list what differs:
 //!
-//! `TINA_VERDICTS=FOLDER cargo test -p tina-verifier agreement_tests:: -- --include-ignored --nocapture`
+//! `TINA_VERDICTS=FOLDER cargo test -p tina-verifier --lib agreement_tests:: -- --include-ignored --nocapture`
 
 use std::{fs, path::Path};
 
@@ -21,7 +21,7 @@ use serde_json::Value;
 
 #[test]
 fn checked_in_cases_get_the_expected_results() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/verifier/tests/cases");
     let default = MathConfig::math_verify();
     let tina = MathConfig::tina();
     let mut tally = Tally::default();
