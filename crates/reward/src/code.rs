@@ -1,20 +1,20 @@
 //! The `code` reward: whether the Python code of a completion passes the tests of its row.
 //!
 //! This module has the config keys and everything that needs no process. `blocks` finds the code,
-//! `cases` reads the tests, `signature` finds the function that they call, and `output` compares
-//! what a program prints. `tina-scoring` runs the code.
+//! `cases` reads the tests, and `signature` finds the function that they call. `tina-scoring` runs
+//! the code.
 
 mod blocks;
 mod cases;
-mod output;
 mod signature;
 
 use tina_config_schema::{choices, positive_to, section};
 
+pub use tina_verifier::same_output;
+
 pub use self::{
     blocks::code_blocks,
     cases::{Cases, TEST_FIELDS, Tests, reference_solution},
-    output::same_output,
     signature::missing_signature,
 };
 use crate::{CompletionView, RewardScore, Rule, RuleOutput};

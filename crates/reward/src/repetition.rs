@@ -6,9 +6,8 @@
 //! code and Open-R1 use lowercased, whitespace-separated words. Open-R1's jieba segmentation for
 //! Chinese is not implemented, because tokens work for every language.
 
-use std::{collections::HashSet, hash::Hash};
-
 use tina_config_schema::section;
+use tina_verifier::similarity::{repeated_token_ngrams, repeated_word_ngrams};
 
 use crate::{Compat, CompletionTokens, CompletionView, RewardScore, Rule, RuleOutput, TokenNeeds};
 
@@ -43,28 +42,27 @@ impl Rule for RepetitionPenalty {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
+        let n = self.ngram as usize;
         if Compat::is_early(self.compat) {
             let text = completion.reply.text().to_lowercase();
             let words = text.split(is_python_space);
             let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
-            return RewardScore::Scored(self.penalty(&words)).into();
+            return self.penalty(repeated_word_ngrams(&words, n));
         }
         match completion.tokens {
-            CompletionTokens::Ids(tokens) => RewardScore::Scored(self.penalty(tokens)).into(),
+            CompletionTokens::Ids(tokens) => self.penalty(repeated_token_ngrams(tokens, n)),
             _ => RewardScore::Unscored("the completion's token ids are unknown".to_owned()).into(),
         }
     }
 }
 
 impl RepetitionPenalty {
-    fn penalty<T: Hash + Eq>(&self, items: &[T]) -> f64 {
-        let ngram = self.ngram as usize;
-        let all = (items.len() + 1).saturating_sub(ngram);
-        let distinct: HashSet<&[T]> = items.windows(ngram).collect();
-        if distinct.len() == all {
-            return 0.0;
+    fn penalty(&self, repeated_fraction: f64) -> RuleOutput {
+        // The product would be -0.0, which is printed with its sign.
+        if repeated_fraction == 0.0 {
+            return RewardScore::Scored(0.0).into();
         }
-        (1.0 - distinct.len() as f64 / all as f64) * self.max_penalty
+        RewardScore::Scored(repeated_fraction * self.max_penalty).into()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests the general answer verifier against labelled pairs.
 
 use super::*;
+use crate::test_file;
 
 /// Checks the pairs of reference answer and completion in `tests/answers` against their expected
 /// results.
@@ -10,10 +11,7 @@ use super::*;
 /// its pairs use SmolLM2's own answer as the reference answer.
 #[test]
 fn pairs_are_verified_as_labelled() {
-    let folder = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../crates/verifier/tests/answers"
-    );
+    let folder = test_file("answers");
     let mut wrong = Vec::new();
     let mut count = 0;
     let files = std::fs::read_dir(folder)
@@ -52,11 +50,8 @@ fn pairs_are_verified_as_labelled() {
 /// value of the field `why`.
 #[test]
 fn pairs_of_each_category_get_the_expected_reward() {
-    let default = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../crates/verifier/tests/answers/collected.jsonl"
-    );
-    let path = std::env::var("TINA_PAIRS").unwrap_or_else(|_| default.to_owned());
+    let default = test_file("answers/collected.jsonl");
+    let path = std::env::var_os("TINA_PAIRS").map_or(default, Into::into);
     let mut kinds = std::collections::BTreeMap::<String, [usize; 2]>::new();
     for line in std::fs::read_to_string(path).unwrap().lines() {
         let case: serde_json::Value = serde_json::from_str(line).unwrap();

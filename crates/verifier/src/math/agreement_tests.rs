@@ -21,7 +21,7 @@ use serde_json::Value;
 
 #[test]
 fn checked_in_cases_get_the_expected_results() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/verifier/tests/cases");
+    let folder = crate::test_file("cases");
     let default = MathConfig::math_verify();
     let tina = MathConfig::tina();
     let mut tally = Tally::default();
