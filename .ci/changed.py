@@ -194,7 +194,10 @@ def make_plan(paths: set[str], workspace: Workspace) -> Plan:
 
 
 def package_options(names: Iterable[str]) -> list[str]:
-    """Always selects the binary. Without it, dependencies would get fewer features, and be compiled again."""
+    """Always selects the binary, because without it dependencies would get fewer features and be compiled again.
+
+    The package of unoptimised tests is selected too, so that cargo finds the targets that it builds for others.
+    """
     return [f"--package={name}" for name in sorted({BINARY, UNOPTIMISED_TESTS, *names})]
 
 
@@ -206,6 +209,19 @@ def target_options(plan: Plan, workspace: Workspace) -> list[str]:
     return sorted(targets)
 
 
+def build_commands(plan: Plan, workspace: Workspace) -> list[list[str]]:
+    """`--lib` gets a command of its own, because it would also build the unit tests of a package with `test = false`."""
+    targets = target_options(plan, workspace)
+    selections = []
+    if "--lib" in targets:
+        targets.remove("--lib")
+        libraries = [name for name in plan.packages if "--lib" in workspace.packages[name].targets]
+        selections.append([*package_options(libraries), "--lib"])
+    if targets:
+        selections.append([*package_options(plan.packages), *targets])
+    return [["cargo", "test", "--no-run", *selection] for selection in selections]
+
+
 def step(*command: str, folder: Path = ROOT) -> None:
     print(f"\n== {shlex.join(command)}", flush=True)
     start = time.monotonic()
@@ -213,12 +229,8 @@ def step(*command: str, folder: Path = ROOT) -> None:
     print(f"{time.monotonic() - start:.0f} s", flush=True)
 
 
-def run_tests(plan: Plan, workspace: Workspace) -> None:
+def run_tests(build: list[str], plan: Plan) -> None:
     """Starts the executables itself, because cargo would give the same filters to all of them."""
-    targets = target_options(plan, workspace)
-    if not targets:
-        return
-    build = ["cargo", "test", "--no-run", *package_options(plan.packages), *targets]
     step(*build)
 
     for line in output(*build, "--quiet", "--message-format=json").splitlines():
@@ -240,7 +252,8 @@ def run(plan: Plan, workspace: Workspace) -> None:
     if plan.has_rust_changes:
         selection = [*package_options(plan.packages), "--all-targets", "--all-features"]
         step("cargo", "clippy", *selection, "--", "-D", "warnings")
-    run_tests(plan, workspace)
+    for build in build_commands(plan, workspace):
+        run_tests(build, plan)
 
     for script in plan.scripts:
         if script in LINUX_SCRIPTS and sys.platform != "linux":

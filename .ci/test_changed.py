@@ -34,6 +34,13 @@ def test_an_optimised_package_has_its_tests_built_by_another(workspace: Workspac
     assert f"--package={changed.UNOPTIMISED_TESTS}" in changed.package_options(plan.packages)
 
 
+def test_the_unit_tests_of_an_optimised_package_are_built_once(workspace: Workspace) -> None:
+    plan = make_plan({"crates/verifier/src/lib.rs", "crates/reward/src/lib.rs"}, workspace)
+    libraries, others = changed.build_commands(plan, workspace)
+    assert {"--lib", "--package=tina-reward"} <= set(libraries) and "--package=tina-verifier" not in libraries
+    assert {"--package=tina-verifier", "--test=main", "--test=verifier_unit"} <= set(others) and "--lib" not in others
+
+
 def test_a_file_runs_the_tests_that_read_it(workspace: Workspace) -> None:
     assert make_plan({"CONTRIBUTING.md"}, workspace) == Plan()
     assert make_plan({"docs/keys.md"}, workspace) == Plan({"tina-config"})

@@ -165,7 +165,7 @@ fn no_crate_depends_on_what_its_job_doesnt_need() {
     }
 }
 
-/// A crate with `test = false` or `autotests = false` would otherwise lose its tests without a word.
+/// A crate with `test = false` or `autotests = false` could otherwise lose its tests silently.
 #[test]
 fn the_tests_of_every_crate_are_built() {
     let packages = packages();

@@ -1,4 +1,4 @@
-//! Loops that draw many random numbers. The seed determines the result on every machine.
+//! Loops that sample many random numbers. The seed determines the result on every machine.
 
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;

@@ -109,7 +109,7 @@ pub fn backward(
 }
 
 /// Runs [`backward`] at the given SIMD level, or at the one in use if that is lower. The work is
-/// divided as for this many `threads`.
+/// split as if there were `threads` threads.
 pub fn backward_at(
     level: SimdLevel,
     unit: Option<MatrixUnit>,
