@@ -18,6 +18,7 @@
 //!
 //! - `pages`: the layout of a page, and memory for pages; `dtype`: the type of its values
 //! - [`attend()`]: attention over cached pages; [`forward()`]: the forward pass for training
+//! - `chunk`: the forward pass for a few rows and one chunk of keys
 //! - `prefill`: the forward pass for many rows of a sequence; `panels`: its matmuls
 //! - [`backward()`]: the backward pass; `strip`: its arithmetic, with the same matmuls; `strip_amx`: the same on AMX;
 //!   `query_row`: what both need for one query row
@@ -25,6 +26,7 @@
 //! - `tile`, `lanes`: the innermost loops, written once for all SIMD levels
 
 mod backward;
+mod chunk;
 mod dtype;
 mod forward;
 pub(super) mod lanes;

@@ -10,8 +10,9 @@ use half::f16;
 
 use super::{
     CHUNK, PAGE,
+    chunk::combine,
     dtype::{KvDtype, KvElement, elements},
-    forward::{ForwardContext, Task, combine, finish},
+    forward::{ForwardContext, Task, finish},
     lanes::{LANES, Lanes, dispatch_simd},
     panels::{
         Output, Panels, Row, SIDE, TOKENS_AHEAD, Weights, blocks, load, prefetch_floats, vectors,
