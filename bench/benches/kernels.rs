@@ -31,16 +31,8 @@ const WIDE: usize = 1536;
 const VOCABULARY: usize = 49_152;
 const RANK: usize = 16;
 
-fn values(n: usize, seed: u32) -> Vec<f32> {
-    let mut state = seed.wrapping_mul(2_654_435_761).max(1);
-    (0..n)
-        .map(|_| {
-            state ^= state << 13;
-            state ^= state >> 17;
-            state ^= state << 5;
-            (state as f32 / u32::MAX as f32) - 0.5
-        })
-        .collect()
+fn values(n: usize, seed: u64) -> Vec<f32> {
+    kernels::random::uniform(n, 0.0, 0.5, seed)
 }
 
 fn rounded(x: &[f32]) -> Vec<bf16> {
