@@ -10,9 +10,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::fixtures::{Bench, Up, tina};
-
-const ENDLESS: [&str; 2] = ["--set", "run.steps=1000000"];
+use crate::fixtures::{Bench, ENDLESS, Up, tina};
 
 /// Starts a run that writes `worker.join`, and waits for its first step.
 fn open_run(bench: &Bench, more: &[&str]) -> Up {

@@ -4,10 +4,7 @@ use std::fs;
 
 use tina_proto::v1::RunStatus;
 
-use crate::fixtures::{Bench, signal, tina};
-
-/// Settings for a run that continues until the test stops it.
-const ENDLESS: [&str; 2] = ["--set", "run.steps=1000000"];
+use crate::fixtures::{Bench, ENDLESS, signal, tina};
 
 fn count_in_state(status: &RunStatus, state: &str) -> usize {
     let workers = status.workers.iter();

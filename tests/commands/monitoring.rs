@@ -14,9 +14,7 @@ use tina_run::{
     folder::{LockHolder, lock},
 };
 
-use crate::fixtures::{Bench, Ended, PATIENCE, Role, Up, tina};
-
-const ENDLESS: [&str; 2] = ["--set", "run.steps=1000000"];
+use crate::fixtures::{Bench, ENDLESS, Ended, PATIENCE, Role, Up, tina};
 
 fn sets<'a>(settings: &[&'a str]) -> Vec<&'a str> {
     settings.iter().flat_map(|one| ["--set", one]).collect()

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs};
 use serde_json::Value;
 use tina_proto::v1::RunStatus;
 
-use crate::fixtures::{Bench, STEPS, tina};
+use crate::fixtures::{Bench, ENDLESS, STEPS, tina};
 
 fn output_of(bench: &Bench, arguments: &[&str]) -> String {
     let mut command = tina();
@@ -18,6 +18,20 @@ fn output_of(bench: &Bench, arguments: &[&str]) -> String {
 fn both_have_sampled(status: &RunStatus) -> bool {
     let workers = status.workers.iter();
     workers.filter(|worker| worker.tokens_total > 0).count() == 2
+}
+
+/// Returns the events that `tina run trace` writes for the run in `folder`.
+fn trace_events(bench: &Bench, folder: &str) -> Vec<Value> {
+    output_of(bench, &["run", "trace", folder, "--out", "t.json"]);
+    let trace: Value = serde_json::from_slice(&fs::read(bench.path("t.json")).unwrap()).unwrap();
+    trace["traceEvents"].as_array().unwrap().clone()
+}
+
+/// Counts the workers that had samples of their own, and not only duplicates of other workers' samples.
+fn sampling_tracks(events: &[Value]) -> usize {
+    let samplers = events.iter().filter(|one| one["name"] == "sample");
+    let tracks: BTreeSet<u64> = samplers.flat_map(|one| one["tid"].as_u64()).collect();
+    tracks.len()
 }
 
 #[test]
@@ -39,28 +53,27 @@ fn slow_a_frozen_worker_holds_up_no_step_and_changes_no_bit() {
     up.wait_for("two workers", |status| status.workers.len() == 2);
     let _learner = bench.join(&mut up, "learner", 1);
     up.wait_for("samples of both", both_have_sampled);
+    up.wait_for_step(1);
+    up.wait("a track for each worker", |_| {
+        sampling_tracks(&trace_events(&bench, "runs/frozen")) == 2
+    });
     freezing.signal("STOP");
     assert!(up.status().unwrap().step < STEPS - 2, "frozen too late");
     up.finish().summary();
     assert!(bench.final_adapter("frozen") == bench.final_adapter("alone"));
 
-    output_of(&bench, &["run", "trace", "runs/frozen", "--out", "t.json"]);
-    let trace: Value = serde_json::from_slice(&fs::read(bench.path("t.json")).unwrap()).unwrap();
-    let events = trace["traceEvents"].as_array().unwrap();
+    let events = trace_events(&bench, "runs/frozen");
     let names: BTreeSet<&str> = events.iter().flat_map(|one| one["name"].as_str()).collect();
     for name in ["step 120", "sync", "load", "sample", "score", "train"] {
         assert!(names.contains(name), "{name}: {names:?}");
     }
-    let samplers = events.iter().filter(|one| one["name"] == "sample");
-    let tracks: BTreeSet<u64> = samplers.flat_map(|one| one["tid"].as_u64()).collect();
-    assert_eq!(tracks.len(), 2);
+    assert_eq!(sampling_tracks(&events), 2);
 }
 
 #[test]
 fn losses_restarts_and_the_time_of_each_phase_are_visible_after_the_run() {
     let bench = Bench::new();
-    let endless = ["--set", "run.steps=1000000"];
-    let mut up = bench.up("faults", &endless);
+    let mut up = bench.up("faults", &ENDLESS);
     let worker = bench.join(&mut up, "rollout-worker", 1);
     up.wait_for("samples of both", both_have_sampled);
     worker.signal("KILL");
@@ -68,7 +81,7 @@ fn losses_restarts_and_the_time_of_each_phase_are_visible_after_the_run() {
     up.wait_for_step(before.step + 5);
     up.kill_coordinator();
 
-    let mut up = bench.up("faults", &[&endless[..], &["--resume"]].concat());
+    let mut up = bench.up("faults", &[&ENDLESS[..], &["--resume"]].concat());
     up.wait_for_step(before.step + 10);
     up.signal("INT");
     up.finish().summary_of_stopped();

@@ -6,7 +6,7 @@ use std::fs;
 use serde_json::Value;
 
 use crate::fixtures::{
-    Bench, PATIENCE, STEPS,
+    Bench, ENDLESS, PATIENCE, STEPS,
     s3::S3,
     tina,
     wire::{Direction, Wire},
@@ -19,7 +19,8 @@ const STORE: [&str; 2] = ["--set", "run.store=\"s3://runs/all\""];
 #[ignore = "slow; .ci/run runs it"]
 fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
     let bench = Bench::new();
-    bench.up("whole", &[]).finish().summary();
+    let schedule = format!("learner.schedule_steps={STEPS}");
+    let schedule = ["--set", &schedule];
     let server = S3::start(&bench.path("s3"));
     let address = bench.path("s3.addr");
     fs::write(&address, server.address()).unwrap();
@@ -37,7 +38,8 @@ fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
     for (machine, bytes) in [400_000, 1_000, 1_200_000, 30_000].into_iter().enumerate() {
         let before = stored();
         let dir = format!("run.dir=machine-{machine}");
-        let more = [&STORE[..], &["--resume-or-start", "--set", &dir]].concat();
+        let start = ["--resume-or-start", "--set", &dir];
+        let more = [&STORE[..], &schedule, &ENDLESS, &start].concat();
         let mut up = bench.up_with("lost", &more, &S3::environment(&url));
         let begun = up.wait_for("its first words", |status| !status.run_id.is_empty());
         assert!(begun.step >= before, "{} of {before} steps", begun.step);
@@ -47,16 +49,23 @@ fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
         up.kill_coordinator();
         wire.cut();
     }
-    let more = [&STORE[..], &["--resume"]].concat();
+
+    // Training doesn't wait for uploads, so slow uploads may have let the run get past `STEPS`.
+    let total = STEPS.max(stored() + 2);
+    let limit = format!("run.steps={total}");
+    let limited = [schedule, ["--set", &limit]].concat();
+    bench.up("whole", &limited).finish().summary();
+    let with_store = [&STORE[..], &limited].concat();
+    let more = [&with_store[..], &["--resume"]].concat();
     let up = bench.up_with("lost", &more, &S3::environment(&url));
-    assert_eq!(up.finish().summary()["steps"], STEPS);
+    assert_eq!(up.finish().summary()["steps"], total);
     assert!(
         bench.final_adapter("lost") == bench.final_adapter("whole"),
         "other bytes"
     );
 
     // When the first machine returns, it downloads the finished run and keeps its old files.
-    let more = [&STORE[..], &["--resume", "--set", "run.dir=machine-0"]].concat();
+    let more = [&with_store[..], &["--resume", "--set", "run.dir=machine-0"]].concat();
     let up = bench.up_with("lost", &more, &S3::environment(&url));
     up.finish().summary();
     let there = bench.path("machine-0/lost/adapters/latest/adapter_model.safetensors");
@@ -65,18 +74,13 @@ fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
         "other bytes"
     );
     assert!(bench.path("machine-0/lost.older-1/run.db").is_file());
-    let more = [&STORE[..], &["--set", "run.dir=anew"]].concat();
+    let more = [&with_store[..], &["--set", "run.dir=anew"]].concat();
     let refused = bench
         .up_with("lost", &more, &S3::environment(&url))
         .finish();
     assert_eq!(refused.status, Some(1));
-    assert!(
-        refused
-            .stderr
-            .contains("s3://runs/all/lost contains a run (steps completed: 120)"),
-        "{}",
-        refused.stderr
-    );
+    let words = format!("s3://runs/all/lost contains a run (steps completed: {total})");
+    assert!(refused.stderr.contains(&words), "{}", refused.stderr);
 }
 
 /// A worker that reaches the coordinator under a non-local name fetches adapters from the remote

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::fixtures::{Bench, tina};
+use crate::fixtures::{Bench, ENDLESS, tina};
 
 const FILTERED: [&str; 4] = ["--set", "data.pass_rate=[0.1,0.9]", "--set", "run.steps=1"];
 
@@ -89,7 +89,7 @@ fn a_trial_shows_the_rewards_and_no_empty_reference_answer() {
 fn problems_that_cannot_teach_are_left_out_and_measured_once() {
     let bench = Bench::new();
     let sets = [
-        "run.steps=6",
+        "learner.schedule_steps=5",
         "data.pass_rate=[0.2, 0.8]",
         "eval.problems=0",
         // The first step is SFT on completions that were sampled to measure pass rates.
@@ -104,9 +104,11 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
         assert_eq!(names.len(), 1, "{names:?}");
         format!("runs/pass-rates/{}", names[0])
     };
-    let mut up = bench.up("one", &sets);
+    let mut up = bench.up("one", &[&sets[..], &ENDLESS].concat());
     up.wait_for_step(2);
     up.kill_coordinator();
+    let limit = format!("run.steps={}", bench.steps("one").len() + 4);
+    let sets = [&sets[..], &["--set", &limit]].concat();
     let folder = measured();
     let (rates, times) = (bench.rates(&folder), bench.decode_times(&folder));
     assert_eq!((rates.len(), times.len()), (20, 80));
