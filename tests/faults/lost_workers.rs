@@ -53,7 +53,7 @@ fn slow_a_frozen_worker_holds_up_no_step_and_changes_no_bit() {
     up.wait_for("two workers", |status| status.workers.len() == 2);
     let _learner = bench.join(&mut up, "learner", 1);
     up.wait_for("samples of both", both_have_sampled);
-    up.wait_for_step(1);
+    up.wait("a recorded step", |_| !bench.steps("frozen").is_empty());
     up.wait("a track for each worker", |_| {
         sampling_tracks(&trace_events(&bench, "runs/frozen")) == 2
     });

@@ -28,8 +28,8 @@ fn slow_a_worker_with_a_gpu_samples_for_a_learner_without() {
 
 /// Trains on two GPUs as in `deploy/two-gpus.toml`, and then with the learner and a worker on one
 /// GPU. Neither an extra worker nor killing processes, at up to 40 of the steps, may change the
-/// adapter. `TINA_GPU_STEPS` sets the number of steps after every worker has sampled: the default is
-/// 4, and `.ci/nightly` uses more.
+/// adapter. `TINA_GPU_STEPS` sets the minimum number of steps after every worker has sampled: the
+/// default is 4, and `.ci/nightly` uses more.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
@@ -76,8 +76,10 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
         }
     }
 
+    let recovered = up.wait_for_step(all_sampled.step + steps - 1);
+    up.wait_for_step(recovered.step + 1);
+
     // The run is stopped, and then resumed with a limit, so that it also reaches its normal end.
-    up.wait_for_step(all_sampled.step + steps - 1);
     up.signal("INT");
     up.finish().summary_of_stopped();
     drop(joined);
@@ -91,8 +93,7 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
 
     let mut up = bench.up_on_gpu("one", &limited);
     for step in stops {
-        let workers = up.wait_for_step(all_sampled.step + step).workers;
-        assert_eq!(workers[0].probe_diff_max, 0.0);
+        assert_eq!(up.wait_for_step(step).workers[0].probe_diff_max, 0.0);
     }
     up.finish().summary();
     let learned = bench.steps("one").into_iter();

@@ -4,6 +4,7 @@
 use std::fs;
 
 use serde_json::Value;
+use tina_run::journal::JournalReader;
 
 use crate::fixtures::{
     Bench, ENDLESS, PATIENCE, STEPS,
@@ -50,8 +51,11 @@ fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
         wire.cut();
     }
 
-    // Training doesn't wait for uploads, so slow uploads may have let the run get past `STEPS`.
-    let total = STEPS.max(stored() + 2);
+    // Training doesn't wait for uploads, so slow uploads may have let the run get past `STEPS`. It
+    // must end after the steps of the store, and after those of the first machine, which returns below.
+    let first = JournalReader::open(&bench.path("machine-0/lost/run.db"));
+    let first_steps = first.unwrap().unwrap().steps_done().unwrap();
+    let total = STEPS.max(stored().max(first_steps) + 2);
     let limit = format!("run.steps={total}");
     let limited = [schedule, ["--set", &limit]].concat();
     bench.up("whole", &limited).finish().summary();
