@@ -4,7 +4,6 @@
 use std::fs;
 
 use serde_json::Value;
-use tina_run::journal::JournalReader;
 
 use crate::fixtures::{
     Bench, ENDLESS, PATIENCE, STEPS,
@@ -53,8 +52,7 @@ fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
 
     // Training doesn't wait for uploads, so slow uploads may have let the run get past `STEPS`. It
     // must end after the steps of the store, and after those of the first machine, which returns below.
-    let first = JournalReader::open(&bench.path("machine-0/lost/run.db"));
-    let first_steps = first.unwrap().unwrap().steps_done().unwrap();
+    let first_steps = bench.steps_done("machine-0/lost");
     let total = STEPS.max(stored().max(first_steps) + 2);
     let limit = format!("run.steps={total}");
     let limited = [schedule, ["--set", &limit]].concat();

@@ -107,7 +107,7 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
     let mut up = bench.up("one", &[&sets[..], &ENDLESS].concat());
     up.wait_for_step(2);
     up.kill_coordinator();
-    let limit = format!("run.steps={}", bench.steps("one").len() + 4);
+    let limit = format!("run.steps={}", bench.steps_done("runs/one") + 4);
     let sets = [&sets[..], &["--set", &limit]].concat();
     let folder = measured();
     let (rates, times) = (bench.rates(&folder), bench.decode_times(&folder));
