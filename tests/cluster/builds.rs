@@ -14,7 +14,7 @@ use tina_net::client::ClientOptions;
 use tina_rollout_worker::WorkerOptions;
 
 use self::source_digest::source_digest;
-use crate::fixtures::{Bench, Up};
+use crate::fixtures::{Bench, ENDLESS, Up};
 
 /// This test executable is such a build: it has the binary's version, messages and config keys, but
 /// not its digest.
@@ -104,7 +104,7 @@ fn link_binary() -> (TempDir, PathBuf) {
 fn start_endless_run(bench: &Bench, mut tina: Command) -> Up {
     tina.current_dir(bench.path(""));
     tina.args(["up", "run.toml", "--set", "run.name=rebuilt"]);
-    tina.args(["--set", "run.steps=1000000"]);
+    tina.args(ENDLESS);
     Bench::launch(tina, bench.path("runs/rebuilt"))
 }
 

@@ -50,8 +50,9 @@ fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
         wire.cut();
     }
 
-    // Training doesn't wait for uploads, so slow uploads may have let the run get past `STEPS`. It
-    // must end after the steps of the store, and after those of the first machine, which returns below.
+    // Training doesn't wait for uploads, so the run may be past `STEPS` if they were slow. The limit
+    // must exceed the steps in the store, and also those on the first machine, which would otherwise
+    // keep its own files when it returns below.
     let first_steps = bench.steps_done("machine-0/lost");
     let total = STEPS.max(stored().max(first_steps) + 2);
     let limit = format!("run.steps={total}");
