@@ -41,6 +41,7 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
     // dummy completion that gives a single real completion a non-zero advantage.
     config.algorithm.mask_truncated = true;
     let settings = Settings {
+        adapter_transport: tina_config::AdapterTransport::Grpc,
         run_id: String::new(),
         run_dir: String::new(),
         source: config.model.source.parse()?,

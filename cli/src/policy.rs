@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use tina_base::device::DeviceName;
 use tina_config::{AdapterName, RunConfig, RunReference, scheme};
 use tina_model::{
-    ADAPTER_CONFIG, Adapter, AdapterFolder, Decoder, Device, Dtype, LoadOptions, OpenedModel,
-    TextModel,
+    ADAPTER_CONFIG, Adapter, AdapterFolder, BackendNeeds, Decoder, Device, Dtype, LoadOptions,
+    OpenedModel, TextModel,
 };
 use tina_run::open::{ModelChoice, Run, run_folder};
 
@@ -178,8 +178,12 @@ impl Compute {
         lora: Option<&AdapterFolder>,
         train: bool,
     ) -> Result<(TextModel, Decoder, Option<Adapter>), Failure> {
-        let device = Device::open(self.device)?;
+        let mut device = Device::open_early(self.device)?;
         let model = open()?;
+        let name = Device::resolve(self.device, &BackendNeeds::new(&model, self.dtype))?;
+        if name != device.name() {
+            device = Device::open(name)?;
+        }
         let options = LoadOptions {
             dtype: self.dtype,
             train,

@@ -12,9 +12,10 @@ use tina_scoring::TestCheckError;
 use tokio::task::JoinError;
 
 pub use crate::{
-    driver::{launch::DeviceError, plan::PlanError},
+    driver::plan::PlanError,
     replay::MissingInput,
     start::{
+        devices::DeviceError,
         fork::{ForkError, ForkRefusal, StepKind},
         given_adapters::UnusableAdapter,
         inputs::ChangedModel,

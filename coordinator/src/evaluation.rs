@@ -18,14 +18,11 @@ use tokio::{
 };
 
 use crate::{
-    CoordinatorError, RunEvent, RunSummary, StopRequests,
+    CoordinatorError, Fallbacks, LocalDevices, RunEvent, RunSummary, StopRequests,
     driver::{Evaluation, PreparedRun, RunMode, drive},
 };
 pub use crate::{
-    driver::{
-        launch::{check_evaluation_devices, check_evaluation_gpus},
-        policies::{FixedPolicies, FixedPolicy, Weights, WeightsError, base_adapter},
-    },
+    driver::policies::{FixedPolicies, FixedPolicy, Weights, WeightsError, base_adapter},
     initial_policy::{
         pass_rates::SAMPLES as PASS_RATE_SAMPLES,
         trial::{COMPLETIONS as TRIAL_SAMPLES, TrialInputs, TrialSamples},
@@ -85,6 +82,19 @@ impl EvaluationRun {
         events: mpsc::UnboundedSender<RunEvent>,
         shutdown: watch::Receiver<StopRequests>,
     ) -> Result<RunSummary, CoordinatorError> {
+        let mut fallbacks = Fallbacks::default();
+        if self.workers.launch {
+            let devices = LocalDevices::for_evaluation(&self.config);
+            devices.check()?;
+            fallbacks = devices.choose_backends(&self.text.config, None)?;
+        }
+        // A training run has already told the user about its own.
+        if !self.workers.run_follows
+            && let Some(note) = fallbacks.note()
+        {
+            let _ = events.send(RunEvent::Note(note));
+        }
+
         let prepared = PreparedRun {
             config: self.config,
             fingerprint: self.fingerprint,
@@ -92,6 +102,7 @@ impl EvaluationRun {
             data: self.data,
             discard_previous: !folder.is_begun,
             launch: self.workers.launch,
+            fallbacks,
             mode: RunMode::Evaluation(Evaluation {
                 policies: self.policies,
                 keep_workers: self.workers.run_follows,

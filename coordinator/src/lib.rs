@@ -35,6 +35,7 @@ pub use error::{CoordinatorError, Interruption};
 pub use start::{
     check::{StartFrom, explain_config, load_config, locate_config, resolve_settings},
     derive::{fill_unset, learning_rate},
+    devices::{Fallbacks, LocalDevices},
     preflight::{Input, InputDigests, Preflight, changed_programs, preflight},
     weight_type::widest_that_fits,
 };

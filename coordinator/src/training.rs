@@ -26,12 +26,9 @@ use tokio::{
 };
 
 use crate::{
-    CoordinatorError, RunEvent, RunSummary, StopRequests,
+    CoordinatorError, Fallbacks, LocalDevices, RunEvent, RunSummary, StopRequests,
     caller::Caller,
-    driver::{
-        PreparedRun, RunMode, Training, drive,
-        launch::{check_backends, check_training_gpus},
-    },
+    driver::{PreparedRun, RunMode, Training, drive},
     initial_policy::{
         initial_adapter::InitialAdapter,
         measurement::InitialPolicy,
@@ -90,6 +87,7 @@ pub fn run(
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
         let earlier = earlier_start(&options, &folder, note)?;
         let mut inputs = load_inputs(&options, &earlier, &events, &mut shutdown).await?;
+        let fallbacks = fit_to_devices(&options, &earlier, &mut inputs, note)?;
         if let Some(source) = &options.fork {
             Parent::open(source, &earlier)?.check_settings(&inputs)?;
         } else if options.resume {
@@ -129,6 +127,7 @@ pub fn run(
             data: inputs.data,
             discard_previous: !options.resume,
             launch: options.launch,
+            fallbacks,
             mode: RunMode::Training(Box::new(Training {
                 sft_schedule: examples,
                 record: inputs.record,
@@ -298,14 +297,29 @@ async fn load_inputs(
     let Inputs {
         config, text, data, ..
     } = &mut inputs;
-    if options.launch {
-        check_backends(config, &text.config, &config.learner_devices())?;
-    }
     derive_defaults(config, text, data, note);
     uncorrected_staleness(config, earlier).map(&note);
-    let longest = data.longest_prompt() + config.max_tokens() as usize;
-    weight_type::select_quantization(config, &text.config, longest, earlier.weight_type).map(&note);
     Ok(inputs)
+}
+
+/// Chooses the backends and the weight type for this machine's GPUs.
+fn fit_to_devices(
+    options: &CoordinatorOptions,
+    earlier: &EarlierStart,
+    inputs: &mut Inputs,
+    note: impl Fn(String),
+) -> Result<Fallbacks, CoordinatorError> {
+    let (config, model) = (&mut inputs.config, &inputs.text.config);
+    let begun_with = earlier.weight_type;
+    let mut fallbacks = Fallbacks::default();
+    if options.launch {
+        fallbacks = LocalDevices::for_training(config).choose_backends(model, begun_with)?;
+        fallbacks.note().map(&note);
+    }
+
+    let longest = inputs.data.longest_prompt() + config.max_tokens() as usize;
+    weight_type::select_quantization(config, model, longest, begun_with, &fallbacks).map(&note);
+    Ok(fallbacks)
 }
 
 /// Warns if a synchronous run resumes with staleness. It keeps its `algorithm.importance`, whereas a
@@ -463,7 +477,7 @@ pub(crate) fn describe_data(
 /// Locks the run's folder, and makes the checks that need neither the model nor the dataset.
 fn claim_folder(options: &CoordinatorOptions) -> Result<RunFolder, CoordinatorError> {
     if options.launch {
-        check_training_gpus(&options.config)?;
+        LocalDevices::for_training(&options.config).check()?;
     }
     let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
     folder.check_links()?;

@@ -7,7 +7,7 @@ use std::{
 
 use tina_base::device::DeviceName;
 use tina_grammar::GrammarCompiler;
-use tina_model::Decoder;
+use tina_model::{Decoder, Device};
 use tina_trainer::{SequenceLimits, TrainerOptions, memory::default_limit, ranks::SharedRanks};
 use tracing::info;
 
@@ -48,6 +48,9 @@ impl LearnerModel {
             }
             .into());
         }
+        let mut needs = settings.backend_needs();
+        needs.model = Some(config);
+        let device = Device::resolve(device, &needs)?;
         let decoder = Decoder::load_shared(&model, device, settings.dtype)?;
         let seconds = started.elapsed().as_secs_f64();
         let digest = model.digest;

@@ -6,7 +6,6 @@ mod sharing;
 
 use std::{thread, time::Instant};
 
-use tina_base::device::DeviceName;
 use tina_model::{Adapter, AdapterFolder, Distribution, PassShape, StepMemory};
 use tina_proto::v1::{LearnerReady, LearnerWelcome, PolicyVersion, StepResult};
 use tina_trainer::{
@@ -285,7 +284,8 @@ impl LearnerRun {
 
     /// Builds the Ready message, which tells the coordinator that the learner can train. `device`
     /// is the model's device, spelled as the user gave it.
-    pub(crate) fn ready(&self, device: DeviceName) -> Result<LearnerReady, LearnerError> {
+    pub(crate) fn ready(&self) -> Result<LearnerReady, LearnerError> {
+        let device = self.model.decoder.device().name();
         Ok(LearnerReady {
             model_digest: self.model.digest.clone(),
             version: Some(self.version.clone()),

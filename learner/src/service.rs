@@ -112,7 +112,7 @@ pub async fn run(
 ) -> Result<(), LearnerError> {
     // Report a missing device before connecting. A GPU stays open until the end, because its driver
     // may have to compile all kernels each time it is opened.
-    let _device = Device::open(options.device)?;
+    let _device = Device::open_early(options.device)?;
     let mut learner = Learner {
         links: NcclTransport::on_device(options.device),
         options,
@@ -308,7 +308,7 @@ impl Learner {
                         }
                     }
                 });
-            with_ready_message(opened, options.device)
+            with_ready_message(opened)
         }));
         Ok(())
     }
@@ -473,27 +473,25 @@ fn load_model(
     device: DeviceName,
     ranks: Option<ConnectedRanks>,
 ) -> Result<LearnerModel, LearnerError> {
+    let device = Teacher::choose_backend(&settings, device)?;
     let mut model = LearnerModel::load(settings, device)?;
     if let Some(ranks) = ranks {
         model.share_with(ranks);
     }
     if let Some(teacher_settings) = &model.settings.train.teacher {
-        let teacher = Teacher::load(teacher_settings, &model, device)?;
+        let teacher = Teacher::load(teacher_settings, &model, model.decoder.device().name())?;
         model.teacher = Some(Arc::new(teacher));
     }
     Ok(model)
 }
 
 /// Pairs a run that was just opened with its Ready message.
-fn with_ready_message(
-    opened: Result<LearnerRun, LearnerError>,
-    device: DeviceName,
-) -> ComputeResult {
+fn with_ready_message(opened: Result<LearnerRun, LearnerError>) -> ComputeResult {
     let run = match opened {
         Ok(run) => run,
         Err(error) => return (None, Err(error)),
     };
-    match run.ready(device) {
+    match run.ready() {
         Ok(ready) => (Some(run), Ok(Message::Ready(ready))),
         Err(error) => (None, Err(error)),
     }

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use tina_config::{
-    Advantage, AlgorithmSection, LearnerSection, OptimizerName, Reload, RewardAggregation,
-    RunConfig,
+    AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, Reload,
+    RewardAggregation, RunConfig,
 };
-use tina_model::{Dtype, LoraConfig, ModelSource};
+use tina_model::{BackendNeeds, Dtype, LoraConfig, ModelSource};
 use tina_proto::v1::RunSpec;
 use tina_trainer::{
     AdamW, Loss, Muon, Optimizer,
@@ -72,6 +72,7 @@ pub struct Settings {
     pub source: ModelSource,
     /// The dtype of the base model.
     pub dtype: Dtype,
+    pub adapter_transport: AdapterTransport,
     /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
     /// No prompt that is trained on is longer than this.
@@ -105,6 +106,7 @@ impl Settings {
             .parse()
             .map_err(LearnerError::ModelSource)?;
         let dtype = config.model.dtype;
+        let adapter_transport = config.cluster.adapter_transport;
         let loaded_with = RunSpec {
             config: config.loaded_with(Reload::Learner).join("\n"),
             ..spec.clone()
@@ -123,11 +125,22 @@ impl Settings {
             run_dir: spec.run_dir.clone(),
             source,
             dtype,
+            adapter_transport,
             max_sequence_tokens: spec.max_sequence_tokens as usize,
             max_prompt_tokens: max_prompt_tokens as usize,
             train,
             loaded_with,
         })
+    }
+
+    /// Describes what these settings need of a backend, whatever the model.
+    pub(crate) fn backend_needs<'a>(&self) -> BackendNeeds<'a> {
+        BackendNeeds {
+            dtype: self.dtype,
+            reads_gguf: self.source.is_gguf(),
+            uses_nccl: self.adapter_transport == AdapterTransport::Nccl,
+            ..BackendNeeds::default()
+        }
     }
 
     /// Returns whether a model and trainer loaded with these settings can be reused for `others`.

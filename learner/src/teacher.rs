@@ -7,7 +7,8 @@ use tina_base::device::DeviceName;
 use tina_config::TeacherSection;
 use tina_http_client::openai::OpenAiServer;
 use tina_model::{
-    Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, kernels::operations,
+    Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, ModelSource,
+    kernels::operations,
 };
 use tina_trainer::{
     ForwardOutput, TrainError, Trainer, TrainingSequence,
@@ -18,6 +19,7 @@ use crate::{
     error::{Incompatibility, LearnerError},
     model::LearnerModel,
     objective::count_weighted,
+    settings::Settings,
 };
 
 /// Log-prob differences are clamped to this many nats. Otherwise a token that the teacher finds
@@ -97,6 +99,28 @@ impl Teacher {
             Backend::OtherModel { decoder, .. } => Some(decoder),
             Backend::BaseModel { .. } | Backend::Server(_) => None,
         }
+    }
+
+    /// Returns the device for the policy and its teacher. The memory plans need one backend for both.
+    pub(crate) fn choose_backend(
+        settings: &Settings,
+        device: DeviceName,
+    ) -> Result<DeviceName, LearnerError> {
+        let section = settings.train.teacher.as_ref().map(|one| &one.section);
+        let local = section.filter(|section| section.url.is_none());
+        let Some(name) = local.and_then(|section| section.source.as_ref()) else {
+            return Ok(device);
+        };
+        if device.native_gpu().is_none() {
+            return Ok(device);
+        }
+
+        let source: ModelSource = name.parse().map_err(LearnerError::TeacherSource)?;
+        let text = tina_model::open_text(&source).map_err(LearnerError::TeacherSource)?;
+        let mut needs = settings.backend_needs();
+        needs.teacher = Some(&text.config);
+        needs.reads_gguf |= source.is_gguf();
+        Ok(Device::resolve(device, &needs)?)
     }
 
     /// Prepares the teacher. Unless it runs on a server, it is loaded on the policy's device.

@@ -66,9 +66,13 @@ def _refusal(device: str, model_source: str, hub_variables: dict[str, str]) -> s
     command = [find_binary(), "doctor", "--json", "--device", device, "--model", model_source]
     done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, env=environment(hub_variables))
     reports = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
-    failures = [check["detail"] for report in reports for check in report["checks"] if check["status"] == "failed"]
-    # Other failures, such as a model that doesn't exist, are for the run to report.
-    return next((failure.split(". ")[0] for failure in failures if "--device torch:" in failure), None)
+    for check in (check for report in reports for check in report["checks"]):
+        if "fallback_reason" in check:
+            return str(check["fallback_reason"])
+        # Other failures, such as wrong results or a model that doesn't exist, are for the run to report.
+        if check["status"] == "failed" and "--device torch:" in check["detail"]:
+            return str(check["detail"].split(". ")[0])
+    return None
 
 
 @functools.cache

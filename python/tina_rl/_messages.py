@@ -54,6 +54,7 @@ _ARGUMENTS = {
 _KEY = re.compile(r"(?<![\w./'\"])[a-z]+\.[a-z_0-9]+(?![\w/])")
 _FLAGS = {
     r"--device[ =]([\w:]*\w)": r"tina={'learner.device': '\1', 'rollout.workers': [{'device': '\1'}]}",
+    r"--set[ =]model\.backend=torch": "tina={'model.backend': 'torch'}",
     r"--set[ =]([\w.]+)=([^\s,;`]*[^\s,;.`])": r"tina={'\1': \2}",
     r"--resume\b": "train(resume_from_checkpoint=True)",
     r"--overwrite\b": "train() without resume_from_checkpoint",

@@ -6,7 +6,7 @@ use tina_base::{device::DeviceName, host, threads};
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
 use tina_grammar::GrammarCompiler;
 use tina_model::{
-    Decoder, Device, LoadOptions, ModelConfig, ModelError, ModelSource, OpenedModel,
+    BackendNeeds, Decoder, Device, LoadOptions, ModelConfig, ModelError, ModelSource, OpenedModel,
     gpu_plan::{GpuPlan, torch::TorchPlan},
 };
 use tina_net::gpu_link::NcclTransport;
@@ -39,7 +39,25 @@ pub(crate) async fn obtain_and_load(
     links: NcclTransport,
 ) -> Loaded {
     let model = obtain(&run.config, &offer.model_digest, &options).await?;
-    blocking(move || load(model, run, &offer, &options, &links)).await
+    blocking(move || {
+        let device = choose_backend(options.device, &model, &run.config)?;
+        let options = WorkerOptions { device, ..options };
+        load(model, run, &offer, &options, &links)
+    })
+    .await
+}
+
+/// The coordinator has chosen only for the workers on its own machine.
+fn choose_backend(
+    device: DeviceName,
+    model: &OpenedModel,
+    config: &RunConfig,
+) -> Result<DeviceName, ModelError> {
+    let needs = BackendNeeds {
+        uses_nccl: config.cluster.adapter_transport == AdapterTransport::Nccl,
+        ..BackendNeeds::new(model, config.model.dtype)
+    };
+    Device::resolve(device, &needs)
 }
 
 async fn blocking<T: Send + 'static>(

@@ -89,7 +89,7 @@ pub async fn run(
 ) -> Result<(), WorkerError> {
     // Open the device before connecting, so that a missing GPU is reported at once. It stays open
     // until the end, because its driver may have to compile all kernels whenever it is opened.
-    let _device = Device::open(options.device)?;
+    let _device = Device::open_early(options.device)?;
 
     let hello = WorkerHello {
         worker_id: options.worker_id.clone(),

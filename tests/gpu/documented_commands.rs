@@ -331,6 +331,7 @@ fn a_missing_gpu_is_reported_once_before_anything_starts() {
         assert!(error.contains(&format!("{key}: cuda:1 is not")), "{error}");
         assert_eq!(error.matches("1 GPU here: cuda:0").count(), 1, "{error}");
         assert!(error.contains("--device cpu"), "{error}");
+        assert!(error.contains("--set model.backend=torch"), "{error}");
         assert!(!bench.path("runs").exists(), "{command} {options}");
     }
 }
@@ -394,7 +395,7 @@ fn advice_on_wsl_is_about_the_driver_of_windows() {
         error.contains("in Windows") && !error.contains("apt install"),
         "{error}"
     );
-    assert!(error.contains("--device torch:cuda:0"), "{error}");
+    assert!(error.contains("PyTorch can't be used instead"), "{error}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Runs and commands on emulated GPUs.
 
 mod documented_commands;
+mod fallback_to_torch;
 mod forecast;
 mod memory;
 mod real_model;

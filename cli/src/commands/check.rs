@@ -4,14 +4,16 @@
 use std::path::{Path, PathBuf};
 
 use tina_config::{RunConfig, overrides_with_device};
-use tina_coordinator::{StartFrom, explain_config, missing_tracker_warning, resolve_settings};
+use tina_coordinator::{
+    Fallbacks, LocalDevices, StartFrom, explain_config, missing_tracker_warning, resolve_settings,
+};
 use tina_data::suites::SuiteFinder;
 use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
     gpus,
 };
 use tina_model::{
-    Device, DeviceName, ModelConfig,
+    BackendNeeds, Device, DeviceName, FallbackReason, ModelConfig, ModelError, TorchFallback,
     gpu_plan::{CONTEXT, PeakMemory},
 };
 use tina_results::{advice::notes::percent, words};
@@ -86,14 +88,15 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         (Some(path), None) if args.json => {
             let config = args.resolve(path)?;
             warn_of_settings(&config);
-            if let Err(error) = open_and_warn(&config) {
-                eprintln!("warning: the model can't be checked: {error}");
+            match open_and_warn(&config) {
+                Ok(model) => drop(report_backends(&config, &model)),
+                Err(error) => eprintln!("warning: the model can't be checked: {error}"),
             }
             println!("{}", serde_json::json!({"config": config.to_table()}));
         }
         (Some(path), None) => {
             print!("{}", explain_config(path, &args.overrides())?);
-            let config = args.resolve(path)?;
+            let mut config = args.resolve(path)?;
             if config.learner.lr.is_none() || config.sampling.max_tokens.is_none() {
                 println!(
                     "\n# The learning rates and sampling.max_tokens, if unset, are derived from the model and the \
@@ -107,10 +110,15 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
                 );
             }
             warn_of_settings(&config);
-            let model = open_and_warn(&config);
-            if let Err(error) = model.map(|model| print_disk_use(&config, &model, args)) {
-                let reason = error.to_string().replace('\n', " ");
-                println!("\n# Disk use can't be estimated: {reason}");
+            match open_and_warn(&config) {
+                Ok(model) => {
+                    print_disk_use(&config, &model, args);
+                    config = report_backends(&config, &model).apply(&config);
+                }
+                Err(error) => {
+                    let reason = error.to_string().replace('\n', " ");
+                    println!("\n# Disk use can't be estimated: {reason}");
+                }
             }
             if !gpus(&config).is_empty() {
                 let found = memory(config, args);
@@ -158,6 +166,23 @@ fn open_and_warn(config: &RunConfig) -> Result<ModelConfig, Failure> {
     Ok(model.config)
 }
 
+/// Says which GPUs of this machine would need PyTorch. The config may be meant for another machine, so
+/// an obstacle is only a warning.
+fn report_backends(config: &RunConfig, model: &ModelConfig) -> Fallbacks {
+    match LocalDevices::for_training(config).choose_backends(model, None) {
+        Ok(fallbacks) => {
+            if let Some(note) = fallbacks.note() {
+                eprintln!("note: {note}. There is no estimate of PyTorch's memory");
+            }
+            fallbacks
+        }
+        Err(error) => {
+            eprintln!("warning: on this machine, {error}");
+            Fallbacks::default()
+        }
+    }
+}
+
 fn print_disk_use(config: &RunConfig, model: &ModelConfig, args: &Args) {
     let longest = if config.has_environment() {
         config.environment.max_tokens
@@ -201,7 +226,15 @@ fn gpu_bytes(device: &Device) -> Option<f64> {
 }
 
 fn this_gpu() -> Result<GpuKind, Failure> {
-    let device = Device::open(DeviceName::Cuda(0))?;
+    let name = DeviceName::Cuda(0);
+    if let Some(fallback) =
+        TorchFallback::choose(name, &BackendNeeds::default()).map_err(ModelError::from)?
+    {
+        let remedy =
+            "The forecast is only for Tina's own kernels; `tina doctor --full` measures this GPU";
+        return Err(format!("{fallback}. {remedy}").into());
+    }
+    let device = Device::open(name)?;
     let Device::Cuda(gpu) = &device else {
         return Err("no GPU found".into());
     };
@@ -214,7 +247,13 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let mut config = args.resolve(path)?;
-    open_and_warn(&config)?;
+    let model = open_and_warn(&config)?;
+    if let Some(reason) = FallbackReason::for_model(&model) {
+        return Err(format!(
+            "{reason}. A run on `cuda:N` uses PyTorch, for which there is no forecast"
+        )
+        .into());
+    }
     let given = config.clone();
     // The forecast is for Tina's own kernels. A role that doesn't use them is put on the first GPU.
     let on_gpu = |device: DeviceName| DeviceName::Cuda(device.native_gpu().unwrap_or(0));

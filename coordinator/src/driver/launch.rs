@@ -4,44 +4,11 @@
 
 use tina_base::{Role, device::DeviceName};
 use tina_config::RunConfig;
-use tina_model::{Device, ModelConfig, ModelError};
 use tina_net::{auth::role_token, tls::read_pem};
 use tina_run::folder::RunFolder;
 
 use super::{CoordinatorError, PreparedRun};
 use crate::{services::ServiceError, supervise::ProcessSpec};
-
-/// A device of the config that can't run a local process.
-#[derive(Debug, thiserror::Error)]
-pub enum DeviceError {
-    #[error("{key}: {device} is not available: {reason}.{}", alternatives(.device, .cpu_options))]
-    Unavailable {
-        key: String,
-        device: DeviceName,
-        reason: String,
-        /// The command-line options for running without a GPU.
-        cpu_options: String,
-    },
-    #[error("model.source: {0}")]
-    UnsupportedModel(#[source] ModelError),
-}
-
-/// Suggests what to use instead of an unavailable device, one line for each way.
-fn alternatives(device: &DeviceName, cpu_options: &str) -> String {
-    let mut lines = String::new();
-    if device.native_gpu().is_some() {
-        lines += &format!(
-            "\nTo try PyTorch instead, use `--device {}`.",
-            device.with_torch()
-        );
-    }
-    if device.is_gpu() {
-        lines += &format!(
-            "\nTo run without a GPU, use `{cpu_options}`, and remove any `--set` that names a GPU."
-        );
-    }
-    lines
-}
 
 /// Returns the id of a worker that the run starts locally.
 pub(super) fn worker_id(index: usize) -> String {
@@ -68,7 +35,7 @@ pub(super) fn processes(
         return Ok(Vec::new());
     }
 
-    let config = &prepared.config;
+    let config = &prepared.config_of_processes();
     let launch = Launch {
         config,
         folder,
@@ -175,82 +142,4 @@ impl Launch<'_> {
             log: self.folder.log(name),
         })
     }
-}
-
-/// Fails if a GPU that a local training process needs is unavailable. Without this check, the
-/// process would crash and be restarted repeatedly.
-pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), DeviceError> {
-    if !config.cluster.launch {
-        return Ok(());
-    }
-    let learner = &config.learner;
-    let ranks = config.rank_devices();
-    let mut cpu_options = "--device cpu".to_owned();
-    // `--device` doesn't override `learner.rank_devices`.
-    if learner.rank_devices.is_some() && ranks.iter().any(|device| device.is_gpu()) {
-        let devices = vec!["cpu"; ranks.len()];
-        cpu_options += &format!(" --set 'learner.rank_devices={devices:?}'");
-    }
-    check_gpu("learner.device", learner.device, &cpu_options)?;
-    for (index, device) in ranks.into_iter().enumerate() {
-        let key = match learner.rank_devices {
-            Some(_) => format!("learner.rank_devices.{index}"),
-            None => format!("learner.ranks: rank {}", index + 1),
-        };
-        check_gpu(&key, device, &cpu_options)?;
-    }
-    check_workers(config, &cpu_options)
-}
-
-/// Fails if a GPU that a local rollout worker needs is unavailable. An evaluation has no learner.
-pub fn check_evaluation_gpus(config: &RunConfig) -> Result<(), DeviceError> {
-    if !config.cluster.launch {
-        return Ok(());
-    }
-    check_workers(config, "--device cpu")
-}
-
-/// Fails if an evaluation's local workers lack their GPUs, or their backends don't support the model.
-pub fn check_evaluation_devices(
-    config: &RunConfig,
-    model: &ModelConfig,
-) -> Result<(), DeviceError> {
-    check_evaluation_gpus(config)?;
-    check_backends(config, model, &[])
-}
-
-fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), DeviceError> {
-    for (index, worker) in config.rollout.workers.iter().enumerate() {
-        let key = format!("rollout.workers.{index}.device");
-        check_gpu(&key, worker.device, cpu_options)?;
-    }
-    Ok(())
-}
-
-/// Fails if the config starts a process on one of these devices, and its backend doesn't support the
-/// model.
-pub(crate) fn check_backends(
-    config: &RunConfig,
-    model: &ModelConfig,
-    learner_devices: &[DeviceName],
-) -> Result<(), DeviceError> {
-    if !config.cluster.launch {
-        return Ok(());
-    }
-    let workers = config.rollout.workers.iter().map(|worker| &worker.device);
-    let checked = workers
-        .chain(learner_devices)
-        .try_for_each(|device| Device::check_model(*device, model));
-    checked.map_err(DeviceError::UnsupportedModel)
-}
-
-/// Fails if the GPU `device` is unavailable. `cpu_options` are the command-line options that the
-/// error suggests for running without a GPU.
-fn check_gpu(key: &str, device: DeviceName, cpu_options: &str) -> Result<(), DeviceError> {
-    Device::check(device).map_err(|reason| DeviceError::Unavailable {
-        key: key.to_owned(),
-        device,
-        reason,
-        cpu_options: cpu_options.to_owned(),
-    })
 }

@@ -240,7 +240,7 @@ fn run_spec(
 ) -> v1::RunSpec {
     v1::RunSpec {
         run_id: run_id.to_owned(),
-        config: prepared.config.to_toml(),
+        config: prepared.config_of_processes().to_toml(),
         probe_tokens: plan::probe(prepared),
         max_sequence_tokens,
         run_dir: folder.path().display().to_string(),

@@ -12,7 +12,7 @@ use super::{
     caller::Caller,
     policies::{FixedPolicies, FixedPolicy},
 };
-use crate::start::history::RunHistory;
+use crate::start::{devices::Fallbacks, history::RunHistory};
 
 /// A training run or standalone evaluation whose tokenizer and dataset are loaded.
 pub(crate) struct PreparedRun {
@@ -26,6 +26,7 @@ pub(crate) struct PreparedRun {
     pub(crate) discard_previous: bool,
     /// Whether to start the local processes listed in the config.
     pub(crate) launch: bool,
+    pub(crate) fallbacks: Fallbacks,
     pub(crate) mode: RunMode,
 }
 
@@ -59,6 +60,11 @@ pub(crate) struct Evaluation {
 }
 
 impl PreparedRun {
+    /// Returns the config with the backends that this start has chosen.
+    pub(super) fn config_of_processes(&self) -> RunConfig {
+        self.fallbacks.apply(&self.config)
+    }
+
     pub(crate) fn training(&self) -> Option<&Training> {
         match &self.mode {
             RunMode::Training(training) => Some(training),

@@ -43,7 +43,7 @@ use crate::{
     error::model_error,
     evaluation::{
         EvaluationFolder, EvaluationRun, FixedPolicies, FixedPolicy, Weights, WorkerSettings,
-        base_adapter, check_evaluation_devices,
+        base_adapter,
     },
 };
 
@@ -176,9 +176,6 @@ impl Measurement {
             return Ok(cached);
         }
 
-        if workers.launch {
-            check_evaluation_devices(&self.config, &text.config)?;
-        }
         let evaluation = EvaluationRun {
             policies: FixedPolicies::single(self.policy(text)?),
             config: Arc::new(self.config.clone()),

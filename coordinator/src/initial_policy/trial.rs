@@ -14,8 +14,8 @@ use super::{
     measurement::{InitialPolicy, Measurement, ROUND},
 };
 use crate::{
-    CoordinatorError, RunEvent, StopRequests,
-    evaluation::{WorkerSettings, check_evaluation_gpus, run_unless_stopped},
+    CoordinatorError, LocalDevices, RunEvent, StopRequests,
+    evaluation::{WorkerSettings, run_unless_stopped},
     start::{
         derive::fill_unset,
         inputs::{EarlierStart, Inputs},
@@ -53,7 +53,7 @@ impl TrialInputs {
         // Cached results need no workers. If cached results may exist, postpone the GPU check until
         // sampling turns out to be necessary.
         if workers.launch && !Measurement::may_be_stored(&config) {
-            check_evaluation_gpus(&config)?;
+            LocalDevices::for_evaluation(&config).check()?;
         }
 
         let notes = events.clone();

@@ -1,7 +1,7 @@
 //! What happens before a run's first step: its config and inputs are loaded and checked.
 //!
 //! - `check` loads and validates the config, and `derive` fills in defaults from the model.
-//!   `weight_type` selects a quantization for small GPUs.
+//!   `devices` checks the GPUs and chooses their backends, and `weight_type` selects a quantization for small GPUs.
 //! - `inputs` loads the tokenizer and the dataset. `teacher` and `given_adapters` validate the other
 //!   models and adapters that a config names.
 //! - `fork` checks a run that starts from a step of another, `history` continues the record of a
@@ -10,6 +10,7 @@
 
 pub(crate) mod check;
 pub(crate) mod derive;
+pub(crate) mod devices;
 pub(crate) mod fork;
 pub(crate) mod given_adapters;
 pub(crate) mod history;

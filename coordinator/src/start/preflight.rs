@@ -19,8 +19,7 @@ use tina_scoring::ProgramDigests;
 use tokio::sync::mpsc;
 
 use crate::{
-    CoordinatorError,
-    driver::launch::{check_backends, check_training_gpus},
+    CoordinatorError, LocalDevices,
     initial_policy::{initial_adapter::InitialAdapter, measurement::InitialPolicy, pass_rates},
     start::{
         given_adapters,
@@ -121,7 +120,7 @@ impl InputDigests {
 }
 
 pub fn preflight(config: RunConfig) -> Result<Preflight, CoordinatorError> {
-    check_training_gpus(&config)?;
+    LocalDevices::for_training(&config).check()?;
     let run_dir = config.run_dir();
     let steps_done = journal::steps_done(&run_dir.join(JOURNAL_FILE))?;
     let earlier = earlier_start(&config)?;
@@ -134,11 +133,18 @@ pub fn preflight(config: RunConfig) -> Result<Preflight, CoordinatorError> {
         record,
     } = loaded;
 
-    check_backends(&config, &text.config, &config.learner_devices())?;
+    let devices = LocalDevices::for_training(&config);
+    let fallbacks = devices.choose_backends(&text.config, earlier.weight_type)?;
     given_adapters::check(&config, &text.config, &earlier)?;
     derive_defaults(&mut config, &text, &data, drop);
     let longest = data.longest_prompt() + config.max_tokens() as usize;
-    weight_type::select_quantization(&mut config, &text.config, longest, earlier.weight_type);
+    weight_type::select_quantization(
+        &mut config,
+        &text.config,
+        longest,
+        earlier.weight_type,
+        &fallbacks,
+    );
     describe_data(&config, &data, drop)?;
     record.check_resumed_inputs(&run_dir)?;
     if let Some(recorded) = &earlier.model_digest {

@@ -10,6 +10,8 @@ use tina_model::{
     gpu_plan::{CONTEXT, GpuPlan},
 };
 
+use crate::Fallbacks;
+
 /// The weight dtypes for GPUs, from the highest precision to the lowest.
 const TYPES: [Dtype; 3] = [
     Dtype::Bf16,
@@ -28,6 +30,7 @@ pub(crate) fn select_quantization(
     model: &ModelConfig,
     longest: usize,
     begun_with: Option<Dtype>,
+    fallbacks: &Fallbacks,
 ) -> Option<String> {
     if config.model.dtype != Dtype::Auto {
         return None;
@@ -40,10 +43,8 @@ pub(crate) fn select_quantization(
     let workers = config.rollout.workers.iter().map(|worker| worker.device);
     let devices: BTreeSet<DeviceName> = workers.chain([config.learner.device]).collect();
     // PyTorch doesn't compute with quantized weights.
-    if devices
-        .iter()
-        .any(|device| matches!(device, DeviceName::Torch(_)))
-    {
+    let is_torch = |device: &DeviceName| matches!(device, DeviceName::Torch(_));
+    if !fallbacks.is_empty() || devices.iter().any(is_torch) {
         return None;
     }
 
@@ -129,7 +130,8 @@ mod tests {
         let chosen = [4, 8, 12, 24].map(on);
         assert_eq!(chosen, [None, q4_0, q8_0, Some(Dtype::Bf16)]);
         // A resumed run keeps its dtype.
-        assert_eq!(select_quantization(&mut config, &model(), 600, q8_0), None);
+        let note = select_quantization(&mut config, &model(), 600, q8_0, &Fallbacks::default());
+        assert_eq!(note, None);
         assert_eq!(Some(config.model.dtype), q8_0);
     }
 }

@@ -20,13 +20,19 @@ impl RunConfig {
 
     /// Renames the devices as `model.backend` says, so that nothing else needs to know that key.
     pub(crate) fn apply_backend(&mut self) {
-        if self.model.backend == Backend::Auto {
-            return;
+        if self.model.backend == Backend::Torch {
+            self.use_torch_on(|_| true);
         }
+    }
+
+    /// Moves the selected devices to the PyTorch backend. Ranks that aren't listed follow the learner.
+    pub fn use_torch_on(&mut self, is_selected: impl Fn(DeviceName) -> bool) {
         let ranks = self.learner.rank_devices.iter_mut().flatten();
         let workers = self.rollout.workers.iter_mut().map(|one| &mut one.device);
         for device in ranks.chain(workers).chain([&mut self.learner.device]) {
-            *device = device.with_torch();
+            if is_selected(*device) {
+                *device = device.with_torch();
+            }
         }
     }
 

@@ -97,7 +97,8 @@ section! {
         dtype: Dtype = Dtype::Auto;
         /// `torch` moves the learner, its ranks and the listed workers to the PyTorch backend, each on
         /// the hardware that the config names: `cuda:1` becomes `torch:cuda:1`. `auto`: the name of
-        /// each device decides.
+        /// each device decides, and `cuda:N` uses PyTorch only if Tina's own kernels don't support the
+        /// card or the model.
         #[change = Operational]
         #[reload = Nobody]
         backend: Backend = Backend::Auto;

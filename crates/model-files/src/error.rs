@@ -10,6 +10,10 @@ use tina_kernels::distribution::OutOfRange;
 
 pub type Result<T, E = ModelError> = std::result::Result<T, E>;
 
+/// `--device` would leave a run only one of its GPUs.
+const USE_TORCH: &str = "To use PyTorch's kernels on the same GPUs, add `--set model.backend=torch`; in a \
+                         command without a config, put `torch:` before the device's name";
+
 /// An error in fetching, loading or running a model.
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
@@ -62,8 +66,8 @@ pub enum ModelError {
     Matmul(#[from] CublasError),
     /// A GPU has failed a comparison with the CPU.
     #[error(
-        "{0}. Tina doesn't use this GPU, because its results would be wrong. Use PyTorch on it with \
-         `--device torch:cuda:N`, or `--device cpu`, and please report this bug with the output of `tina doctor`"
+        "{0}. Tina doesn't use this GPU, because its results would be wrong. Please report this bug \
+         with the output of `tina doctor --full`. {USE_TORCH}"
     )]
     WrongResults(String),
     #[error(transparent)]
@@ -109,11 +113,13 @@ impl ModelError {
         )
     }
 
-    fn gpu_remedy(&self) -> &'static str {
-        match self {
+    fn gpu_remedy(&self) -> String {
+        let remedy = match self {
             _ if self.is_kernel_fault() => {
-                ". A kernel has crashed, which is a bug in Tina or a fault of the GPU. Please report \
-                 it with the output of `tina doctor`. `--device torch:cuda:N` uses PyTorch's kernels instead"
+                return format!(
+                    ". A kernel has crashed, which is a bug in Tina or a fault of the GPU. Please report \
+                     it with the output of `tina doctor --full`. {USE_TORCH}"
+                );
             }
             _ if self.is_out_of_memory() => {
                 ". The GPU is probably out of memory. Stop other programs that use it, or use a \
@@ -124,7 +130,8 @@ impl ModelError {
                 ". GPUs with NVSwitch need their fabric manager: `systemctl status nvidia-fabricmanager` says whether it runs"
             }
             _ => "",
-        }
+        };
+        remedy.to_owned()
     }
 
     pub fn bad_file(path: &Path, message: impl Into<String>) -> Self {

@@ -53,6 +53,12 @@ pub enum ModelSource {
     Gguf(PathBuf),
 }
 
+impl ModelSource {
+    pub fn is_gguf(&self) -> bool {
+        matches!(self, Self::Gguf(_) | Self::Wheel { .. })
+    }
+}
+
 impl FromStr for ModelSource {
     type Err = ModelError;
 

@@ -5,7 +5,8 @@
 //! - [`Decoder`]: the transformer. [`Decoder::advance`] runs prefill and decode steps over a paged
 //!   [`KvCache`], and [`Decoder::forward`] returns [`SavedActivations`] for the backward pass.
 //! - `backend`: the trait that computes a [`Decoder`]'s passes. Its implementations are `cpu`, with
-//!   the functions of [`kernels`], `cuda` and `torch`. A [`Device`] chooses one.
+//!   the functions of [`kernels`], `cuda` and `torch`. A [`Device`] chooses one, and
+//!   [`TorchFallback`] decides when `cuda:N` needs PyTorch.
 //! - [`self_test()`]: compares a GPU with the CPU. [`Decoder::load_verified`] runs it.
 //! - [`Export`]: a model with its adapter merged in, for other programs. [`Retention`]: how much of
 //!   the adapter survives rounding.
@@ -25,6 +26,7 @@ mod decoder;
 mod device;
 mod dropout;
 mod export;
+mod fallback;
 pub mod gpu_plan;
 mod gradients;
 mod kv;
@@ -55,6 +57,7 @@ pub use decoder::{Decoder, PREFILL_ROWS};
 pub use device::{Device, gpu_memory, gpu_name};
 pub use dropout::Dropout;
 pub use export::Export;
+pub use fallback::{BackendNeeds, FallbackError, FallbackReason, TorchFallback, TorchObstacle};
 pub use gradients::Gradients;
 pub use kv::{KvCache, PendingPrefill, PromptKv, shared_prefix_len};
 pub use load::LoadOptions;

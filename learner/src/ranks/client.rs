@@ -116,7 +116,7 @@ pub async fn run(
 ) -> Result<(), LearnerError> {
     // Report a missing device before connecting. A GPU stays open until the end, because its driver
     // may have to compile all kernels each time it is opened.
-    let _device = Device::open(options.device)?;
+    let _device = Device::open_early(options.device)?;
     let id = options.rank_id.clone();
     let give_up_after = options.give_up_after;
     let mut rank = Rank {
@@ -262,6 +262,7 @@ fn load(
         Some(model) => model,
         None => loaded.insert(Arc::new(LearnerModel::load(settings, device)?)),
     };
+    let device = model.decoder.device().name();
     let ready = RankReady {
         model_digest: model.digest.clone(),
         device: Some(host::device_info(device, model.decoder.numerics())),

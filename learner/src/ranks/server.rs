@@ -53,7 +53,7 @@ impl RankIdentity {
         if self.numerics != theirs.numerics {
             return Some(format!(
                 "rank 0 uses numerics {}, but this rank uses {}: their gradients would differ in \
-                 the last bits; use the same kind of CPU or GPU, and the same TINA_CPU, for all ranks",
+                 the last bits; use the same kind of CPU or GPU, the same backend and the same TINA_CPU for all ranks",
                 self.numerics, theirs.numerics
             ));
         }

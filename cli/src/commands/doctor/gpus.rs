@@ -8,7 +8,10 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde_json::json;
 use tina_base::digest::sha256;
-use tina_model::{Device, DeviceName, Gpu, LoadOptions, ModelConfig, ModelSource, self_test};
+use tina_model::{
+    BackendNeeds, Device, DeviceName, Gpu, LoadOptions, ModelConfig, ModelSource, TorchFallback,
+    self_test,
+};
 use tina_net::gpu_link::{INTERFACE_VARIABLE, NcclTransport};
 use tokio::process::Command;
 
@@ -106,6 +109,9 @@ pub(super) fn check_one(device: DeviceName, args: &Args) -> Result<Vec<Finding>,
         .into());
     }
     let models = models(args)?;
+    if let Some(finding) = fallback(device, &models, args) {
+        return Ok(vec![finding]);
+    }
     let opened = Device::open(device).and_then(|device| match device {
         Device::Cuda(gpu) => Ok((gpu.describe()?, gpu)),
         Device::Cpu | Device::Torch(_) => unreachable!("the name is that of a native GPU"),
@@ -140,6 +146,29 @@ pub(super) fn check_one(device: DeviceName, args: &Args) -> Result<Vec<Finding>,
         }
     }
     Ok(findings)
+}
+
+/// Reports a GPU on which runs don't use Tina's own kernels.
+fn fallback(device: DeviceName, models: &[ModelConfig], args: &Args) -> Option<Finding> {
+    let needs = BackendNeeds {
+        model: models.first(),
+        dtype: args.dtype,
+        ..BackendNeeds::default()
+    };
+    let name = device.to_string();
+    let (mut finding, reason) = match TorchFallback::choose(device, &needs) {
+        Ok(fallback) => {
+            let fallback = fallback?;
+            let finding = Finding::new(name, Status::Warning, fallback.to_string());
+            (finding, fallback.reason)
+        }
+        Err(error) => {
+            let detail = without_paths(&error.to_string());
+            (Finding::new(name, Status::Failed, detail), error.reason)
+        }
+    };
+    finding.fallback_reason = Some(without_paths(&reason.to_string()));
+    Some(finding)
 }
 
 fn run_self_test(gpu: &Gpu, config: &ModelConfig, options: &LoadOptions) -> (Status, String) {

@@ -56,6 +56,9 @@ struct Finding {
     name: String,
     status: Status,
     detail: String,
+    /// Why runs use PyTorch on this GPU, if they do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fallback_reason: Option<String>,
 }
 
 impl Finding {
@@ -64,6 +67,7 @@ impl Finding {
             name: name.into(),
             status,
             detail: detail.into(),
+            fallback_reason: None,
         }
     }
 }
@@ -134,6 +138,7 @@ fn as_text(findings: &[Finding]) -> String {
         name,
         status,
         detail,
+        ..
     } in findings
     {
         let status = match status {

@@ -21,10 +21,8 @@ mod table;
 use std::path::{Path, PathBuf};
 
 use tina_coordinator::{
-    RunEvent, StopRequests,
-    evaluation::{
-        EvaluationFolder, check_evaluation_devices, check_evaluation_gpus, run_unless_stopped,
-    },
+    LocalDevices, RunEvent, StopRequests,
+    evaluation::{EvaluationFolder, run_unless_stopped},
 };
 use tina_results::measure::Measure;
 use tina_run::folder::JOURNAL_FILE;
@@ -81,7 +79,7 @@ pub async fn evaluate(
     let may_be_finished =
         options.config.run_dir().exists() || options.out.as_deref().is_some_and(Path::exists);
     if options.launch && !may_be_finished {
-        check_evaluation_gpus(&options.config)?;
+        LocalDevices::for_evaluation(&options.config).check()?;
     }
 
     let _ = events.send(RunEvent::Note(format!(
@@ -105,9 +103,6 @@ pub async fn evaluate(
     let folder = claimed.path().to_owned();
     let mut stopped_early = false;
     if stored::adapters_done(&folder, &run, model_digest.as_deref())? < spec.names.len() {
-        if run.workers.launch {
-            check_evaluation_devices(&run.config, &run.text.config)?;
-        }
         let summary = run.run(claimed, started, events, shutdown).await?;
         stopped_early = summary.stopped_early;
     } else {

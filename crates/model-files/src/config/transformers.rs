@@ -17,8 +17,8 @@ use crate::{
     source::digest,
 };
 
-const ADVICE: &str = "The PyTorch backend can train it: use `--device torch:cpu`, `--device torch:cuda:0` or \
-                      `--device torch:mps`";
+const ADVICE: &str = "The PyTorch backend can train it: add `--set model.backend=torch`, which keeps a config's \
+                      devices, or use `--device torch:cpu` or `--device torch:mps`";
 
 /// What `describe` in `crates/torch/src/runner/loading.py` returns.
 #[derive(Debug, PartialEq, Deserialize)]
@@ -49,7 +49,7 @@ impl ModelConfig {
         let description = describe(folder, text).map_err(|error| {
             ModelError::Unsupported(match error {
                 ModelError::Torch(error @ tina_torch::Error::NotInstalled(_)) => {
-                    format!("{missing}. If transformers knows the model, `--device torch:cpu` or `--device torch:cuda:0` trains it, but {error}")
+                    format!("{missing}. If transformers knows the model, PyTorch trains it, on `cuda:N` or with `--device torch:cpu`, but {error}")
                 }
                 error => format!("{missing}. The PyTorch backend (`--device torch:cpu`) can't load it either: {error}"),
             })
@@ -99,14 +99,16 @@ impl ModelConfig {
         }
     }
 
+    /// Describes the feature that Tina's own backends lack, if only PyTorch can compute the model.
+    pub fn missing_feature(&self) -> Option<&str> {
+        Some(&self.transformers.as_ref()?.missing)
+    }
+
     /// Rejects a model that only the PyTorch backend can compute.
     pub fn check_native(&self) -> Result<()> {
-        match &self.transformers {
+        match self.missing_feature() {
             None => Ok(()),
-            Some(model) => Err(ModelError::Unsupported(format!(
-                "{}. {ADVICE}",
-                model.missing
-            ))),
+            Some(missing) => Err(ModelError::Unsupported(format!("{missing}. {ADVICE}"))),
         }
     }
 }

@@ -153,6 +153,13 @@ impl Gpu {
         }
     }
 
+    /// Whether a driver of any version shows this GPU.
+    pub(crate) fn is_present(ordinal: usize) -> bool {
+        // SAFETY: this only tries to load libcuda, whose initializers have no preconditions.
+        let has_driver = unsafe { sys::is_culib_present() };
+        has_driver && CudaContext::device_count().is_ok_and(|count| ordinal < count as usize)
+    }
+
     /// Checks that the driver, the GPU and cuBLASLt are present and compatible. This creates no
     /// CUDA context and compiles no kernel, so it uses no GPU memory.
     pub(crate) fn check(ordinal: usize) -> Result<(), String> {
@@ -165,7 +172,7 @@ impl Gpu {
         if major < CAPABILITY {
             let name = gpu_name(ordinal).map_err(driver_message)?;
             return Err(format!(
-                "{name} has compute capability {major}.{minor}, but Tina needs {CAPABILITY}.0 or higher (Ampere or newer)"
+                "{name} has compute capability {major}.{minor}, but Tina's own kernels need {CAPABILITY}.0 or higher (Ampere or newer)"
             ));
         }
         libraries::load_cublaslt(driver, (major, minor))
@@ -174,7 +181,7 @@ impl Gpu {
     /// Queries a GPU's memory without loading kernels. The temporary CUDA context is released
     /// afterwards.
     pub(crate) fn memory_of(ordinal: usize) -> Option<GpuMemory> {
-        libraries::load_driver().ok()?;
+        Self::check(ordinal).ok()?;
         let context = CudaContext::new(ordinal).ok()?;
         let (free, total) = usable_memory(&context).ok()?;
         Some(GpuMemory { total, free })

@@ -182,8 +182,7 @@ impl CudaModel {
         Err(ModelError::Unsupported(format!(
             "this model has attention heads of {} values, {group} query heads per KV head, hidden size {} and \
              intermediate size {}. The GPU kernels need a head dimension of 64, 128 or 256, at most 16 \
-             query heads per KV head, and sizes that are multiples of 64. Use PyTorch on this GPU \
-             with `--device torch:cuda:N`, or `--device cpu`",
+             query heads per KV head, and sizes that are multiples of 64",
             config.head_dim, config.hidden_size, config.intermediate_size
         )))
     }

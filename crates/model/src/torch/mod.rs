@@ -67,13 +67,17 @@ pub(crate) fn check(hardware: Hardware) -> Result<(), tina_torch::Error> {
         .map(drop)
 }
 
+pub(crate) fn supports(dtype: Dtype) -> bool {
+    matches!(dtype, Dtype::Auto | Dtype::F32 | Dtype::Bf16)
+}
+
 pub(crate) fn load(
     hardware: Hardware,
     config: &ModelConfig,
     weights: &dyn Weights,
     options: &LoadOptions,
 ) -> Result<Box<dyn Backend>> {
-    if !matches!(options.dtype, Dtype::Auto | Dtype::F32 | Dtype::Bf16) {
+    if !supports(options.dtype) {
         return Err(ModelError::Unsupported(format!(
             "the PyTorch backend computes in f32 or bf16, not in {}: set `model.dtype` to \"auto\"",
             options.dtype.as_str()

@@ -136,8 +136,7 @@ impl CudaRecurrent {
         }
         Err(ModelError::Unsupported(format!(
             "this model's DeltaNet has {} value heads, value dimension {} and key dimension {}. The GPU \
-             kernels need dimensions of {DELTA_HEAD_DIM} and a multiple of 4 value heads. Use PyTorch on this GPU \
-             with `--device torch:cuda:N`, or `--device cpu`",
+             kernels need dimensions of {DELTA_HEAD_DIM} and a multiple of 4 value heads",
             heads.values, heads.value_width, heads.key_width
         )))
     }
