@@ -140,12 +140,12 @@ pub(crate) struct Compute {
     /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps
     #[arg(long, default_value = "cpu")]
     device: DeviceName,
-    /// Data type or quantization of the weights: auto, f32, bf16, q8_0, q4_1 or q4_0. auto uses the
-    /// run's dtype, or else bf16 (f32 on a CPU if the model is stored in f32 or f16)
+    /// Data type or quantization of the weights: auto, f32, bf16, f16 (PyTorch only), q8_0, q4_1 or
+    /// q4_0. auto uses the run's dtype, or else bf16 (f32 on a CPU if the model is stored in f32 or f16)
     #[arg(
         long,
         default_value = "auto",
-        value_name = "auto|f32|bf16|q8_0|q4_1|q4_0"
+        value_name = "auto|f32|bf16|f16|q8_0|q4_1|q4_0"
     )]
     dtype: Dtype,
 }
@@ -163,8 +163,12 @@ impl Compute {
     /// specifies one.
     pub(crate) fn as_in_run(&self, config: &RunConfig) -> Self {
         let own = Some(self.dtype).filter(|dtype| *dtype != Dtype::Auto);
+        let trained = match self.device {
+            DeviceName::Torch(_) => config.model.dtype,
+            DeviceName::Cpu | DeviceName::Cuda(_) => config.model.dtype.for_native_backend(),
+        };
         Self {
-            dtype: own.unwrap_or(config.model.dtype),
+            dtype: own.unwrap_or(trained),
             ..self.clone()
         }
     }

@@ -320,18 +320,20 @@ impl LearnerRun {
 
 /// Warns if these numerics round so coarsely that a limit on the policy change would measure rounding.
 fn rounding_warning(numerics: &str) -> Option<String> {
+    let is_fp16 = numerics.ends_with("-f16");
     // A GPU multiplies in bf16 whatever the type of its weights, and has no other arithmetic.
     let remedy = if numerics.starts_with("cuda") {
         "keep the limit well above that"
-    } else if !numerics.contains("bf16") {
+    } else if !numerics.contains("bf16") && !is_fp16 {
         return None;
     } else if numerics.starts_with("cpu") {
         "set TINA_CPU=avx512 or model.dtype = \"f32\" to avoid that"
     } else {
         "set model.dtype = \"f32\" to avoid that"
     };
+    let size = if is_fp16 { "thousandths" } else { "hundredths" };
     Some(format!(
         "the learner computes in {numerics}, whose rounding can count as a policy change of a few \
-         hundredths, so a learner.max_policy_change of that size shrinks even small updates; {remedy}"
+         {size}, so a learner.max_policy_change of that size shrinks even small updates; {remedy}"
     ))
 }

@@ -426,6 +426,7 @@ impl Learner {
             done,
             total,
             operations_total: self.options.updates.operations().total(),
+            warnings: tina_base::late_warnings::take(),
         })
     }
 }
@@ -561,7 +562,9 @@ impl Role for Learner {
                 _ = heartbeats.tick() => {
                     // If the channel is full, the heartbeat is dropped, because the queued messages
                     // already show that the learner is alive.
-                    let _ = session.sender().try_send(self.heartbeat());
+                    if let Ok(permit) = session.sender().try_reserve() {
+                        permit.send(self.heartbeat());
+                    }
                 }
                 Some(computed) = OptionFuture::from(self.task.as_mut()) => {
                     self.task = None;

@@ -247,8 +247,12 @@ class Policy:
         if quantization is not None:
             raise UnsupportedError("Tina supports quantization_config only with load_in_4bit or load_in_8bit")
         dtype = self._torch.base.dtype if self._torch else self.init_kwargs.get("dtype", "float32")
-        is_f32 = str(self.init_kwargs.get("torch_dtype") or dtype).endswith("float32")
-        return "f32" if is_f32 and not args.bf16 and not args.fp16 else "auto"
+        name = str(self.init_kwargs.get("torch_dtype") or dtype).removeprefix("torch.")
+        if args.bf16:
+            return "auto"
+        if args.fp16 or name == "float16":
+            return "f16"
+        return "f32" if name.endswith("float32") else "auto"
 
     @staticmethod
     def _is_unchanged(model: TorchModel, tokenizer: Any) -> bool:

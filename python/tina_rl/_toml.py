@@ -14,7 +14,7 @@ def dumps(keys: Mapping[str, Any]) -> str:
 
 
 def read_plain_value(text: str, key: str) -> Any:
-    """Reads back a number or a list of numbers that `dumps` has written. Returns `None` if the key is unset."""
+    """Reads back a string, a number or a list of them that `dumps` has written. Returns `None` if the key is unset."""
     values = (line.removeprefix(f"{key} = ") for line in text.split("\n") if line.startswith(f"{key} = "))
     return json.loads(next(values, "null"))
 

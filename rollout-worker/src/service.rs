@@ -292,6 +292,7 @@ impl Worker {
             passes_total: gauges.passes.load(Ordering::Relaxed),
             operations_total: gauges.operations.total() + update_operations,
             running: gauges.running(),
+            warnings: tina_base::late_warnings::take(),
             pass_cost: engine.thread.pass_cost(),
             tokens_total,
             tokens_per_second: if seconds > 0.0 {

@@ -451,9 +451,11 @@ impl WorkerState {
 
     /// Queues a heartbeat, unless one still waits to be sent. `heartbeat` has the engine's load.
     pub(crate) fn heartbeat(&mut self, mut heartbeat: WorkerHeartbeat) {
-        let is_heartbeat = |message: &Message| matches!(message, Message::Heartbeat(_));
-        if self.outgoing.iter().any(is_heartbeat) {
-            return;
+        for message in &mut self.outgoing {
+            if let Message::Heartbeat(waiting) = message {
+                waiting.warnings.append(&mut heartbeat.warnings);
+                return;
+            }
         }
 
         let waiting: usize = self.pending.iter().map(samples_in).sum();

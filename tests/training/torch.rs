@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 use tina_model::gpu_plan::CONTEXT;
 use tina_proto::v1::Phase;
 
-use crate::fixtures::{Bench, signal, tina};
+use crate::fixtures::{Bench, ENDLESS, signal, tina};
 
 const ON_TORCH: [&str; 2] = ["--device", "torch:cpu"];
+const IN_F16: &str = "--set=model.dtype=f16";
 const KILLED: &str = "the PyTorch process has ended: it was killed";
 
 /// Changes entries of the model's `config.json`.
@@ -90,6 +91,93 @@ fn without_pytorch_each_refusal_says_how_to_get_it() {
             error.contains("torch:cpu") && error.contains("pip install torch"),
             "{error}"
         );
+    }
+}
+
+#[test]
+fn f16_on_a_native_device_is_refused_before_the_run_starts() {
+    let bench = Bench::new();
+    let error = error_of(up(&bench, "cpu").arg(IN_F16));
+    assert!(error.contains("learner.device is cpu"), "{error}");
+    assert!(error.contains("--set model.backend=torch"), "{error}");
+    assert!(!bench.path("runs/refused/logs/learner.log").exists());
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn two_ranks_in_f16_take_the_native_step_and_the_run_is_usable_without_pytorch() {
+    let bench = Bench::new();
+    // The model's logits are far apart or equal, so rounding changes no sampled token.
+    bench.write_dice_weights();
+    let one_step = ["--set=run.steps=1", "--set=learner.eps=1e-2"];
+    bench.up("native", &one_step).finish().summary();
+    let in_f16 = ["--set=model.backend=torch", IN_F16, "--set=learner.ranks=2"];
+    bench
+        .up("half", &[&one_step[..], &in_f16].concat())
+        .finish()
+        .summary();
+
+    let expected = final_weights(&bench, "native");
+    let found = final_weights(&bench, "half");
+    let error: f32 = expected
+        .iter()
+        .zip(found)
+        .map(|(a, b)| (a - b).powi(2))
+        .sum();
+    let size: f32 = expected.iter().map(|a| a * a).sum();
+    assert!((error / size).sqrt() < 0.01, "{error} of {size}");
+
+    let run = bench.path("runs/half");
+    assert_eq!(tina_run::messages::warnings(&run), Vec::<String>::new());
+    output_of(
+        tina()
+            .env("TINA_PYTHON", bench.path("no-python"))
+            .args(["sample", "--max-tokens=4", "say 1", "--run"])
+            .arg(&run),
+    );
+}
+
+/// Gives `~` an embedding beyond the range of f16. No prompt has it, but the random model samples it.
+fn overflow_on_a_sampled_token(bench: &Bench) {
+    let file = bench.path("model/model.safetensors");
+    let mut weights = candle_core::safetensors::load(&file, &candle_core::Device::Cpu).unwrap();
+    let embedding = weights.get_mut("model.embed_tokens.weight").unwrap();
+    let mut rows = embedding.to_vec2::<f32>().unwrap();
+    rows.last_mut().unwrap()[0] = 1e5;
+    *embedding = candle_core::Tensor::new(rows, &candle_core::Device::Cpu).unwrap();
+    candle_core::safetensors::save(&weights, file).unwrap();
+}
+
+/// Two ranks share their process with a worker. The third has none that could report for it.
+#[test]
+#[ignore = "needs PyTorch"]
+fn every_process_of_a_pipelined_run_falls_back_to_f32_and_tells_the_user() {
+    let bench = Bench::new();
+    overflow_on_a_sampled_token(&bench);
+    let options = [
+        "--set=model.backend=torch",
+        IN_F16,
+        "--set=algorithm.max_staleness=2",
+        "--set=learner.ranks=3",
+        "--set=rollout.workers=[{device='cpu'}, {device='cpu'}]",
+    ];
+    let mut run = bench.up("overflow", &[&options[..], &ENDLESS].concat());
+    let status = run.wait_for("three fallbacks", |status| status.warnings.len() >= 3);
+    run.wait_for_step(status.step + 2);
+    run.signal("INT");
+    run.finish().summary_of_stopped();
+
+    let warnings = tina_run::messages::warnings(&bench.path("runs/overflow"));
+    assert_eq!(warnings.len(), 3, "{warnings:?}");
+    for warning in &warnings {
+        assert!(warning.contains("now computes it in f32"), "{warning}");
+    }
+    let all = warnings.join("\n");
+    assert!(all.contains("(in sampling)"), "{all}");
+    assert!(all.contains("on another rank"), "{all}");
+    for step in bench.steps("overflow") {
+        let metrics = step.learner.unwrap();
+        assert!(!metrics.skipped && metrics.grad_norm > 0.0, "{metrics:?}");
     }
 }
 

@@ -32,7 +32,8 @@ impl Limits {
                 self.check_loaded(&loaded)?;
                 Event::AdapterLoaded(stream, loaded)
             }
-            Message::Heartbeat(heartbeat) => {
+            Message::Heartbeat(mut heartbeat) => {
+                shorten_warnings(&mut heartbeat.warnings);
                 Self::check_heartbeat(&heartbeat)?;
                 Event::WorkerHeartbeat(stream, heartbeat)
             }
@@ -93,6 +94,7 @@ impl Limits {
             }
             Message::Heartbeat(mut heartbeat) => {
                 shorten(&mut heartbeat.phase);
+                shorten_warnings(&mut heartbeat.warnings);
                 Event::LearnerHeartbeat(stream, heartbeat)
             }
             Message::Goodbye(_) => Event::Left(stream),
@@ -111,6 +113,15 @@ impl Limits {
 fn policy_version(wire: Option<&v1::PolicyVersion>) -> Result<Version, MessageError> {
     let version = wire.and_then(v1::PolicyVersion::id);
     version.ok_or(MessageError::NoPolicyVersion)
+}
+
+/// The warnings are printed to the user's terminal.
+fn shorten_warnings(warnings: &mut Vec<String>) {
+    warnings.truncate(tina_base::late_warnings::MAX_WAITING);
+    for warning in warnings {
+        shorten(warning);
+        *warning = warning.replace(char::is_control, " ");
+    }
 }
 
 /// Truncates a message to a readable length.

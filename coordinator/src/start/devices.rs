@@ -27,6 +27,12 @@ pub enum DeviceError {
         source: Box<FallbackError>,
         cpu_options: String,
     },
+    #[error("{key} is {device}: {source}")]
+    UnsupportedDtype {
+        key: String,
+        device: DeviceName,
+        source: Box<ModelError>,
+    },
     #[error("model.source: {0}")]
     UnsupportedModel(#[source] ModelError),
     #[error("teacher.source: {0}")]
@@ -88,6 +94,21 @@ impl Fallbacks {
 struct Place {
     key: String,
     device: DeviceName,
+}
+
+impl Place {
+    fn check_dtype(&self, dtype: Dtype) -> Result<(), DeviceError> {
+        if let DeviceName::Torch(_) = self.device {
+            return Ok(());
+        }
+        dtype
+            .check_native()
+            .map_err(|source| DeviceError::UnsupportedDtype {
+                key: self.key.clone(),
+                device: self.device,
+                source: Box::new(source),
+            })
+    }
 }
 
 /// The devices of the processes that a start launches.
@@ -199,6 +220,10 @@ impl<'a> LocalDevices<'a> {
                     chosen.0.push(fallback.map_err(self.no_backend(rank))?);
                 }
             }
+        }
+
+        for place in self.places().filter(|place| !chosen.contains(place.device)) {
+            place.check_dtype(dtype)?;
         }
         Ok(chosen)
     }

@@ -5,6 +5,7 @@
 //! - [`digest`] computes SHA-256, and [`build`] identifies this build. [`executable`] starts it again.
 //! - [`device`] names devices, and finds their libraries. [`host`] names the machine, and
 //!   [`cache_folder`] its folder for downloads.
+//! - [`late_warnings`] holds what a process has to tell the coordinator with its next heartbeat.
 //! - [`Role`] is a kind of participant in a cluster, and [`token`] reads its credential.
 //! - [`save_interval()`] spaces the writes of checkpoints and adapters.
 //! - [`shell`] writes arguments and paths for commands that a user can copy.
@@ -18,6 +19,7 @@ pub mod digest;
 pub mod executable;
 pub mod host;
 mod ids;
+pub mod late_warnings;
 mod role;
 mod save_interval;
 pub mod shell;

@@ -93,7 +93,8 @@ section! {
         /// quantized, and so does a CPU with AMX. `q8_0`, `q4_1` and `q4_0` are GGUF's quantization formats, with 8, 5 and 4.5
         /// bits per weight, for GPUs with little memory; the weights are quantized when they are
         /// loaded. `w8a8` quantizes both weights and activations to 8 bits, which is faster on a CPU with VNNI
-        /// instructions but no AMX; GPUs don't support it.
+        /// instructions but no AMX; GPUs don't support it. `f16` needs the PyTorch backend, where `auto`
+        /// chooses it for a GPU without bf16, such as a T4. A model that overflows in it falls back to f32.
         dtype: Dtype = Dtype::Auto;
         /// `torch` moves the learner, its ranks and the listed workers to the PyTorch backend, each on
         /// the hardware that the config names: `cuda:1` becomes `torch:cuda:1`. `auto`: the name of

@@ -7,13 +7,15 @@ use crate::error::{ModelError, Result};
 /// The dtype in which the frozen base weights are held.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dtype {
-    /// Chooses the dtype automatically. A GPU always uses bf16. A CPU uses f32 if the checkpoint is
-    /// in f32 or f16, and otherwise bf16.
+    /// Chooses the dtype automatically. A GPU uses bf16, or with PyTorch f16 if it lacks bf16. A CPU
+    /// uses f32 if the checkpoint is in f32 or f16, and otherwise bf16.
     #[default]
     Auto,
     F32,
     /// bfloat16 weights, with accumulation in f32.
     Bf16,
+    /// float16 weights and activations, with loss scaling. Only for the PyTorch backend.
+    F16,
     /// GGUF-style block quantization with one scale per 32 weights, and accumulation in f32.
     Blocks(BlockFormat),
     /// 8-bit weights and 8-bit activations, each with one scale per 32 values. Only for CPUs.
@@ -21,10 +23,11 @@ pub enum Dtype {
 }
 
 impl Dtype {
-    const NAMED: [(Self, &str); 7] = [
+    const NAMED: [(Self, &str); 8] = [
         (Self::Auto, "auto"),
         (Self::F32, "f32"),
         (Self::Bf16, "bf16"),
+        (Self::F16, "f16"),
         (Self::Blocks(BlockFormat::Q8_0), "q8_0"),
         (Self::Blocks(BlockFormat::Q4_1), "q4_1"),
         (Self::Blocks(BlockFormat::Q4_0), "q4_0"),
@@ -35,6 +38,25 @@ impl Dtype {
     pub fn as_str(self) -> &'static str {
         let named = Self::NAMED.into_iter().find(|(dtype, _)| *dtype == self);
         named.map_or("", |(_, name)| name)
+    }
+
+    /// Returns the dtype with which Tina's own backends load a model that was trained in this one.
+    #[must_use]
+    pub fn for_native_backend(self) -> Self {
+        if self == Self::F16 { Self::Auto } else { self }
+    }
+
+    /// # Errors
+    /// Fails if only the PyTorch backend computes in this dtype.
+    pub fn check_native(self) -> Result<()> {
+        if self != Self::F16 {
+            return Ok(());
+        }
+        Err(ModelError::Unsupported(
+            "f16 on Tina's own backends. Use PyTorch on every device with `--set model.backend=torch`, \
+             or set model.dtype (or --dtype) to \"auto\""
+                .to_owned(),
+        ))
     }
 }
 

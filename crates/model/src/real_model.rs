@@ -26,7 +26,7 @@ pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dty
     let mut tokens = model.text.tokenizer.encode_document(TEXT)?;
     tokens.truncate(MAX_TOKENS.min(config.max_positions));
     let options = LoadOptions {
-        dtype,
+        dtype: dtype.for_native_backend(),
         ..LoadOptions::for_sampling(Device::Cpu)
     };
     let on_cpu = Decoder::load(config, &*model.weights, &options)?;

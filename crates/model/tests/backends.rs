@@ -16,6 +16,7 @@ const TORCH: DeviceName = DeviceName::Torch(Hardware::Cpu);
 /// The largest relative errors that rounding explains.
 const F32_ROUNDING: f32 = 1e-4;
 const BF16_ROUNDING: f32 = 0.05;
+const F16_ROUNDING: f32 = 0.01;
 /// With B within this bound, LoRA's output is about a quarter of the spacing of bf16.
 const SMALL_UPDATE: f32 = 1e-3;
 const TRUNCATED: Distribution = Distribution {
@@ -61,6 +62,10 @@ fn with_progress<T>(decoder: &Decoder, pass: impl FnOnce() -> T) -> T {
 }
 
 impl Case<'_> {
+    fn is_f32(&self) -> bool {
+        self.tolerance <= F32_ROUNDING
+    }
+
     fn assert_close(&self, what: &str, found: &[f32], expected: &[f32]) {
         assert_eq!(found.len(), expected.len(), "{}: {what}", self.name);
         let error: f32 = found
@@ -136,8 +141,8 @@ impl Case<'_> {
     }
 
     fn training_equals(&self, reference: &Decoder) {
-        // In bf16, rounding may move a token across the cutoff of a truncation.
-        let dist = if self.tolerance < BF16_ROUNDING {
+        // In 16 bits, rounding may move a token across the cutoff of a truncation.
+        let dist = if self.is_f32() {
             TRUNCATED
         } else {
             Distribution::FULL
@@ -229,7 +234,7 @@ impl Case<'_> {
             temperature: 0.0,
             ..Distribution::FULL
         };
-        let truncated = if self.tolerance < BF16_ROUNDING {
+        let truncated = if self.is_f32() {
             TRUNCATED
         } else {
             Distribution::FULL
@@ -261,7 +266,7 @@ impl Case<'_> {
             .remove(0)
             .1;
         spec.allowed.mask_logits(&mut logits);
-        if self.tolerance < BF16_ROUNDING {
+        if self.is_f32() {
             let expected = spec
                 .distribution
                 .sample(&logits, spec.uniform, &mut scratch);
@@ -342,14 +347,35 @@ fn effect(decoder: &Decoder, adapter: &Adapter, texts: usize) -> Vec<f32> {
     with.iter().zip(without).map(|(a, b)| a - b).collect()
 }
 
+/// Returns an update that is as small for f16 as [`SMALL_UPDATE`] is for bf16. Its B is that of a first
+/// step of warm-up, which rounds to zero in f16. A makes up for that, so that the effect can be measured.
+fn small_update_below_f16(config: &ModelConfig) -> Adapter {
+    const WARM_UP_STEP: f32 = 1e-8;
+    let adapter = Adapter::random(4, config, 3).unwrap();
+    let adapter = adapter.with_random_update(WARM_UP_STEP, 3).unwrap();
+
+    let gain = f64::from(SMALL_UPDATE / 8.0 / WARM_UP_STEP);
+    let mut parameters = adapter.parameters();
+    for (name, tensor) in adapter.parameter_names().iter().zip(&mut parameters) {
+        if name.contains("lora_A") {
+            *tensor = (&*tensor * gain).unwrap();
+        }
+    }
+    adapter.with_parameters(parameters).unwrap()
+}
+
 /// A backend that adds LoRA's output to one that is already rounded loses much of a young adapter.
 /// What is kept is the regression slope of the effect against that in f32. More texts average out
 /// more of the rounding noise.
 fn assert_keeps_small_update(decoder: &Decoder, weights: &dyn Weights, dtype: Dtype, texts: usize) {
     let config = decoder.config();
-    let adapter = Adapter::random(4, config, 3).unwrap();
-    let adapter = adapter.with_random_update(SMALL_UPDATE, 3).unwrap();
     let reference = load(DeviceName::Cpu, config, weights, Dtype::F32);
+    let adapter = if dtype == Dtype::F16 {
+        small_update_below_f16(config)
+    } else {
+        let adapter = Adapter::random(4, config, 3).unwrap();
+        adapter.with_random_update(SMALL_UPDATE, 3).unwrap()
+    };
 
     let expected = effect(&reference, &adapter, texts);
     let found = effect(decoder, &adapter, texts);
@@ -373,10 +399,10 @@ fn compare_with_cpu(
         name,
         decoder: load(device, config, weights, dtype),
         adapter: Adapter::random(4, config, 3).unwrap(),
-        tolerance: if dtype == Dtype::F32 {
-            F32_ROUNDING
-        } else {
-            BF16_ROUNDING
+        tolerance: match dtype {
+            Dtype::F32 => F32_ROUNDING,
+            Dtype::F16 => F16_ROUNDING,
+            _ => BF16_ROUNDING,
         },
     };
     case.run_suite(&load(DeviceName::Cpu, config, weights, Dtype::F32));
@@ -404,6 +430,21 @@ fn the_cpu_backend_keeps_a_small_update_in_each_smaller_type() {
         let decoder = load(DeviceName::Cpu, &config, &weights, dtype);
         assert_keeps_small_update(&decoder, &weights, dtype, 192);
     }
+}
+
+#[test]
+fn the_cpu_backend_refuses_f16_with_a_remedy() {
+    let config = crate::gpu::config("llama", 64, 3);
+    let weights = MapWeights::random(&config, 1).unwrap();
+    let options = LoadOptions {
+        dtype: Dtype::F16,
+        ..LoadOptions::for_training(Device::Cpu)
+    };
+    let refusal = Decoder::load(&config, &weights, &options).unwrap_err();
+    assert!(
+        refusal.to_string().contains("model.backend=torch"),
+        "{refusal}"
+    );
 }
 
 #[test]
@@ -444,7 +485,18 @@ fn the_torch_backend_passes_the_suite_for_each_known_family() {
         assert_eq!(model.text.config.architecture.model_type(), name);
         let (config, weights) = (&model.text.config, &*model.weights);
         let in_f32 = compare_with_cpu(name, TORCH, config, weights, Dtype::F32);
+        let in_f16 = compare_with_cpu(
+            &format!("{name} in f16"),
+            TORCH,
+            config,
+            weights,
+            Dtype::F16,
+        );
+        assert_eq!(in_f16.numerics(), "torch-cpu-f16", "{name}");
+        let lost_shortcuts = |decoder: &Decoder| decoder.device_warning().matches("can't").count();
+        assert_eq!(lost_shortcuts(&in_f16), lost_shortcuts(&in_f32), "{name}");
         if name == "llama" {
+            assert_keeps_small_update(&in_f16, weights, Dtype::F16, 192);
             let in_bf16 = compare_with_cpu("llama in bf16", TORCH, config, weights, Dtype::Bf16);
             assert_eq!(in_bf16.device_warning(), "");
             assert_keeps_small_update(&in_f32, weights, Dtype::F32, 192);

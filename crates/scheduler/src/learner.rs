@@ -130,7 +130,8 @@ impl Scheduler {
         Some(learner)
     }
 
-    pub(super) fn learner_heartbeat(&mut self, stream: StreamId, beat: v1::LearnerHeartbeat) {
+    pub(super) fn learner_heartbeat(&mut self, stream: StreamId, mut beat: v1::LearnerHeartbeat) {
+        let warnings = std::mem::take(&mut beat.warnings);
         let now = self.now;
         let Some(learner) = self.learner_lives(stream) else {
             return;
@@ -140,9 +141,13 @@ impl Scheduler {
         }
         let is_training = beat.operations_total != learner.heartbeat.operations_total;
         learner.heartbeat = beat;
+        let is_ready = learner.held.is_some();
+        for warning in warnings {
+            self.out.push(Command::Warn(format!("learner: {warning}")));
+        }
 
         // A learner that has reconnected becomes ready only after its step, which may take hours.
-        if is_training && learner.held.is_none() {
+        if is_training && !is_ready {
             self.restart_start_timeout();
         }
     }

@@ -146,11 +146,7 @@ impl Scheduler {
             } => self.worker_hello(stream, address, hello, max_slots),
             Event::WorkerReady(stream, ready) => self.worker_ready(stream, ready),
             Event::AdapterLoaded(stream, loaded) => self.adapter_loaded(stream, &loaded),
-            Event::WorkerHeartbeat(stream, beat) => {
-                let prompt_tokens = self.plan.prompt_tokens;
-                self.workers
-                    .heartbeat(stream, beat, prompt_tokens, self.now);
-            }
+            Event::WorkerHeartbeat(stream, beat) => self.worker_heartbeat(stream, beat),
             Event::Completion(stream, completion) => self.completion(stream, completion),
             Event::SampleFailed(stream, failed) => self.samples_failed(stream, &failed),
             Event::Called(call, prompt) => self.called(call, prompt),

@@ -369,6 +369,17 @@ impl Scheduler {
         self.out.push(Command::Announce(line));
     }
 
+    pub(super) fn worker_heartbeat(&mut self, stream: StreamId, beat: v1::WorkerHeartbeat) {
+        if let Some(worker) = self.workers.open.get(&stream) {
+            for warning in &beat.warnings {
+                let text = format!("worker {}: {warning}", worker.id);
+                self.out.push(Command::Warn(text));
+            }
+        }
+        self.workers
+            .heartbeat(stream, beat, self.plan.prompt_tokens, self.now);
+    }
+
     pub(super) fn worker_ready(&mut self, stream: StreamId, ready: v1::WorkerReady) {
         let Some(worker) = self.workers.progressing(stream, self.now) else {
             return;

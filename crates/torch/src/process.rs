@@ -18,8 +18,9 @@ use serde_json::{Value, json};
 use crate::{Error, installed};
 
 /// Each module imports only earlier ones.
-const MODULES: [(&str, &str); 15] = [
+const MODULES: [(&str, &str); 16] = [
     ("devices", include_str!("runner/devices.py")),
+    ("fp16", include_str!("runner/fp16.py")),
     ("loading", crate::DESCRIPTION_SOURCE),
     ("adapters", include_str!("runner/adapters.py")),
     ("policy", include_str!("runner/policy.py")),
@@ -85,6 +86,9 @@ pub struct Reply {
     error: Option<String>,
     #[serde(default)]
     is_out_of_memory: bool,
+    /// Whether the error has left the process without a model.
+    #[serde(default)]
+    is_fatal: bool,
     #[serde(skip)]
     payload: Vec<f32>,
 }
@@ -191,11 +195,14 @@ impl Process {
         match reply.error.take() {
             None => Ok(reply),
             Some(message) if reply.is_out_of_memory => Err(Error::OutOfMemory(message)),
+            Some(message) if reply.is_fatal => {
+                Err(pipes.ended.insert(Error::Failed(message)).clone())
+            }
             Some(message) => Err(Error::Failed(message)),
         }
     }
 
-    /// Fails if an earlier call has found that the process has ended.
+    /// Fails if an earlier call has found that the process has ended, or has lost its model.
     pub fn check_running(&self) -> Result<(), Error> {
         lock(&self.pipes).ended.clone().map_or(Ok(()), Err)
     }

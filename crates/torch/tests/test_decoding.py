@@ -457,9 +457,9 @@ def test_a_step_that_can_be_neither_compiled_nor_captured_runs_eagerly_with_warn
     runner.sampler = Sampler(tiny_policy("qwen2"), Batching.STATIC, Acceleration(fail, captures=True))
     continuous_batching(Engine(runner.sampler))
 
-    compiling, capturing = runner.take_sampling_warnings()
+    compiling, capturing = runner.take_warnings()
     assert "can't be compiled" in compiling and "CUDA graph" in capturing and "it isn't supported" in capturing
-    assert runner.take_sampling_warnings() == []
+    assert runner.take_warnings() == []
 
 
 def test_compiling_reports_progress(monkeypatch):

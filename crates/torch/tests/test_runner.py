@@ -115,13 +115,13 @@ def every_call(runner):
     return [torch.from_numpy(devices.to_host(result)) for result in results]
 
 
-@pytest.mark.parametrize("family", ["llama", "gemma2", "lfm2"])
-def test_every_tensor_is_on_the_models_device(family, tmp_path, monkeypatch):
-    on_cpu, _ = loaded(family, tmp_path)
+@pytest.mark.parametrize(("family", "dtype"), [("llama", "f32"), ("gemma2", "f32"), ("lfm2", "f32"), ("llama", "f16")])
+def test_every_tensor_is_on_the_models_device(family, dtype, tmp_path, monkeypatch):
+    on_cpu, _ = loaded(family, tmp_path, dtype)
     add_adapter(on_cpu, tmp_path)
     expected = every_call(on_cpu)
 
-    runner, _ = loaded(family, tmp_path)
+    runner, _ = loaded(family, tmp_path, dtype)
     targets = add_adapter(runner, tmp_path)
     # PyTorch treats `meta` specially in these three places.
     tensor = torch.tensor
@@ -137,11 +137,12 @@ def test_every_tensor_is_on_the_models_device(family, tmp_path, monkeypatch):
         found = every_call(runner)
         with pytest.raises(AssertionError, match="two devices"):
             runner.policy.run(torch.tensor([[1, 2]]))
+    tolerance = 1e-4 if dtype == "f32" else 2e-2
     for one, other in zip(found, expected, strict=True):
-        torch.testing.assert_close(one, other, atol=1e-4, rtol=1e-4)
+        torch.testing.assert_close(one, other, atol=tolerance, rtol=tolerance)
 
 
-@pytest.mark.parametrize("dtype", ["f32", "bf16"])
+@pytest.mark.parametrize("dtype", ["f32", "bf16", "f16"])
 @pytest.mark.parametrize(
     ("family", "batching", "can_pack"),
     [
@@ -197,10 +198,9 @@ def test_checkpointing_saves_less_and_changes_no_gradient_even_with_dropout(tmp_
     assert torch.equal(gradients[0], gradients[1]) and not torch.allclose(gradients[1], gradients[2])
 
 
-def test_a_gpu_without_bf16_computes_in_f32(monkeypatch):
+def test_a_gpu_without_bf16_refuses_it(monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: "Tesla T4")
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation=True: including_emulation)
-    assert devices.choose_dtype(torch.device("cuda:0"), "auto") == "f32"
     with pytest.raises(devices.Refusal, match="Tesla T4"):
         devices.choose_dtype(torch.device("cuda:0"), "bf16")
 

@@ -200,7 +200,10 @@ impl Role for Rank {
                     if operations.total() != reported {
                         reported = operations.total();
                         // If the channel is full, its frames already show progress.
-                        let _ = session.sender().try_send(Message::Progress(RankProgress {}));
+                        if let Ok(permit) = session.sender().try_reserve() {
+                            let warnings = tina_base::late_warnings::take();
+                            permit.send(Message::Progress(RankProgress { warnings }));
+                        }
                     }
                     continue;
                 }

@@ -41,6 +41,15 @@ pub(crate) struct RankIdentity {
 }
 
 impl RankIdentity {
+    /// Each rank on PyTorch falls back from f16 to f32 by itself, so the two count as the same. That
+    /// backend's gradients are never bit-identical.
+    fn numerics_after_overflow(&self) -> String {
+        match self.numerics.strip_suffix("-f16") {
+            Some(device) if device.starts_with("torch") => format!("{device}-f32"),
+            _ => self.numerics.clone(),
+        }
+    }
+
     /// Compares rank 0 (`self`) with another rank (`theirs`). Returns the reason if they are
     /// incompatible, and `None` otherwise.
     fn incompatibility(&self, theirs: &Self) -> Option<String> {
@@ -50,7 +59,7 @@ impl RankIdentity {
                 self.model_digest, theirs.model_digest
             ));
         }
-        if self.numerics != theirs.numerics {
+        if self.numerics_after_overflow() != theirs.numerics_after_overflow() {
             return Some(format!(
                 "rank 0 uses numerics {}, but this rank uses {}: their gradients would differ in \
                  the last bits; use the same kind of CPU or GPU, the same backend and the same TINA_CPU for all ranks",
@@ -245,7 +254,12 @@ impl RankServer {
                 Some(Message::Ready(ready)) => self.ready(rank, ready),
                 Some(Message::Failed(failed)) => Err(Disconnect::Failed(failed.error)),
                 Some(Message::Frame(frame)) => self.receive_frame(rank, &mut frames, &frame),
-                Some(Message::Progress(_)) => self.forward_progress(rank),
+                Some(Message::Progress(progress)) => {
+                    for warning in progress.warnings {
+                        tina_base::late_warnings::add(format!("on another rank, {warning}"));
+                    }
+                    self.forward_progress(rank)
+                }
                 _ => Err(Disconnect::UnexpectedMessage),
             };
             if let Err(reason) = taken {
@@ -356,5 +370,25 @@ impl Ranks for RankServer {
         let (rank, commands) = self.admit(hello)?;
         threads::spawn(self.clone().read(rank, messages));
         Ok(Response::new(commands))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rank_that_has_fallen_back_to_f32_still_joins() {
+        let rank = |numerics: &str| RankIdentity {
+            model_digest: "same".to_owned(),
+            numerics: numerics.to_owned(),
+        };
+        let in_f16 = rank("torch-cuda-f16");
+        let in_f32 = rank("torch-cuda-f32");
+        assert_eq!(in_f16.incompatibility(&in_f32), None);
+        assert_eq!(in_f32.incompatibility(&in_f16), None);
+        for other in ["torch-cuda-bf16", "torch-cpu-f32", "cuda-bf16"] {
+            assert!(in_f16.incompatibility(&rank(other)).is_some(), "{other}");
+        }
     }
 }

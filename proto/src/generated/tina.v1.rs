@@ -304,6 +304,9 @@ pub struct WorkerHeartbeat {
     pub operations_total: u64,
     #[prost(message, repeated, tag = "14")]
     pub running: ::prost::alloc::vec::Vec<RunningSample>,
+    /// What the user should know since the last heartbeat, such as a fallback from fp16 to f32.
+    #[prost(string, repeated, tag = "15")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A completion that has started and hasn't ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -832,6 +835,9 @@ pub struct LearnerHeartbeat {
     /// the learner isn't hung.
     #[prost(uint64, tag = "5")]
     pub operations_total: u64,
+    /// As in WorkerHeartbeat, including those of the other ranks.
+    #[prost(string, repeated, tag = "6")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The learner can't go on; the message says why and what to do.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2213,8 +2219,12 @@ pub mod rank_message {
     }
 }
 /// The rank's job has advanced since its last report, possibly within one micro-batch.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RankProgress {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RankProgress {
+    /// As in WorkerHeartbeat.
+    #[prost(string, repeated, tag = "1")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RankHello {
     /// The same over reconnects: a newer stream of this name takes an older one's place.

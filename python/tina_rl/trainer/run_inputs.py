@@ -57,6 +57,7 @@ class RunInputs:
         self._args = args
         self._config = folder / "config.toml"
         self._batches = folder / "batches.json"
+        self._is_resumed = is_resumed
         self._is_from_earlier_release = is_resumed and not self._batches.exists()
 
     def write_config(self, method_keys: Keys, files: ModelFiles, chat_template: str | None) -> Path:
@@ -69,6 +70,8 @@ class RunInputs:
             **method_keys,
             **device_keys(self._args, files, method_keys["model.dtype"]),
         }
+        if self._is_resumed and self._config.exists():
+            keys.update(self._keys_for_stored_dtype(keys))
         if getattr(self._args, "disable_dropout", False):
             keys["lora.dropout"] = 0.0
         # With the template in the run's config, `tina serve` and `tina export` prompt the model as the script does.
@@ -81,6 +84,13 @@ class RunInputs:
         self._config.write_text(_toml.dumps(keys), encoding="utf-8")
         return self._config
 
+    def _keys_for_stored_dtype(self, keys: Keys) -> Keys:
+        """A run can't change its dtype, although what `fp16=True` selects depends on the machine and the release."""
+        stored = _toml.read_plain_value(self._config.read_text(encoding="utf-8"), "model.dtype")
+        if {stored, keys["model.dtype"]} != {"auto", "f16"}:
+            return {}
+        return {"model.dtype": stored, **({"model.backend": "torch"} if stored == "f16" else {})}
+
     def write_batches(self, batches: Sequence[Sequence[int]]) -> Path | None:
         """Returns `None` for a run that has to continue in the order that the binary chose."""
         if self._is_from_earlier_release:
@@ -92,10 +102,26 @@ class RunInputs:
 def device_keys(args: TrainingArguments, files: ModelFiles, dtype: str) -> Keys:
     device = training_device(args.device, files.source, **files.hub_variables)
     keys: Keys = {"learner.device": device, "rollout.workers": [{"device": device}], "model.dtype": dtype}
-    if device.startswith("torch:") and dtype not in ("auto", "f32"):
+    if dtype == "f16":
+        keys["model.dtype"] = _dtype_for_fp16(args, device)
+    elif device.startswith("torch:") and dtype not in ("auto", "f32"):
         notify(f"the PyTorch backend chooses the weights' type itself, in place of {dtype}")
         keys["model.dtype"] = "auto"
     return keys
+
+
+def _dtype_for_fp16(args: TrainingArguments, device: str) -> str:
+    # As in TRL, a CPU doesn't compute in fp16.
+    if device.endswith("cpu"):
+        return "auto"
+    if device.startswith("torch:"):
+        return "f16"
+    if "model.dtype" not in _toml.flatten_sections(args.tina or {}):
+        notify(
+            "Tina's own kernels compute in bf16 in place of fp16. For fp16 on PyTorch, pass "
+            'tina={"model.backend": "torch", "model.dtype": "f16"}'
+        )
+    return "auto"
 
 
 def overrides(args: TrainingArguments) -> Keys:

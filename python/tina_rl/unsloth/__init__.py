@@ -137,7 +137,7 @@ def PatchFastRL(*arguments: Any) -> None:
 
 
 def is_bfloat16_supported() -> bool:
-    """Tina supports bf16 on every device that it runs on."""
+    """`bf16=True` works on every device. A GPU without bf16, such as a T4, then computes in fp16."""
     return True
 
 

@@ -29,6 +29,7 @@ pub(crate) fn load(
     options: &LoadOptions,
 ) -> Result<Box<dyn Backend>> {
     config.check_native()?;
+    options.dtype.check_native()?;
     let model = Loader::new(config, weights, options).cpu_model()?;
     // Further learner ranks and commands such as `tina serve` have no coordinator to tell.
     for warning in model.warnings() {

@@ -19,7 +19,7 @@ impl Loader<'_> {
     fn format(&self) -> WeightFormat {
         let first = "model.layers.0.self_attn.q_proj.weight";
         match self.options.dtype {
-            Dtype::F32 => WeightFormat::F32,
+            Dtype::F32 | Dtype::F16 => WeightFormat::F32,
             Dtype::Auto if self.weights.is_wide(first) => WeightFormat::F32,
             // AMX would need the weights in bf16, which takes up to four times the memory of the file.
             Dtype::Auto if self.weights.is_quantised(first) => fastest_vector_format(),

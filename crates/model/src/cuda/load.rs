@@ -11,8 +11,9 @@ use tina_model_files::{Dtype, ModelError, Result, tensors::in_bf16};
 impl Loader<'_> {
     pub(super) fn cuda_model(&self, gpu: &Arc<Gpu>) -> Result<CudaModel> {
         let config = self.config;
+        self.options.dtype.check_native()?;
         let dtype = match self.options.dtype {
-            other @ (Dtype::F32 | Dtype::W8A8) => {
+            other @ (Dtype::F32 | Dtype::F16 | Dtype::W8A8) => {
                 return Err(ModelError::Unsupported(format!(
                     "the GPU backend computes in bf16, not in {}: set `model.dtype` to \"auto\"",
                     other.as_str()

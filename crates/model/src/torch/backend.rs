@@ -25,11 +25,11 @@ impl Backend for TorchModel {
             Hardware::Cuda(_) => "cuda",
             Hardware::Mps => "mps",
         };
-        format!("torch-{hardware}-{}", self.loaded.dtype)
+        format!("torch-{hardware}-{}", self.loaded().dtype)
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.loaded.warnings.clone()
+        self.warnings.clone()
     }
 
     fn check_usable(&self) -> Result<()> {
@@ -87,7 +87,7 @@ impl Backend for TorchModel {
     }
 
     fn supports_branches(&self, _config: &ModelConfig) -> bool {
-        self.loaded.can_pack
+        self.loaded().can_pack
     }
 
     fn forward(
@@ -122,8 +122,7 @@ impl Backend for TorchModel {
         let saved: &Handle = downcast_ref(saved.as_ref())?;
         let handle = self.process.handle();
         let arguments = json!({"id": handle.id, "saved": saved.id});
-        self.process
-            .call("backward", &arguments, bytemuck::cast_slice(logprob_grads))?;
+        self.compute("backward", &arguments, bytemuck::cast_slice(logprob_grads))?;
         let count = self.gradient_count(adapter);
         gradients.add(Gradients::new(TorchGradients { handle, count }))
     }
@@ -173,6 +172,6 @@ impl Backend for TorchModel {
     }
 
     fn gpu_bytes(&self) -> Option<usize> {
-        Some(self.loaded.memory?.total)
+        Some(self.loaded().memory?.total)
     }
 }

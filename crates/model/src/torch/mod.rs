@@ -9,21 +9,22 @@ mod sampling;
 mod self_test;
 mod training;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use serde::Deserialize;
-use serde_json::json;
-use tina_base::device::Hardware;
+use serde_json::{Value, json};
+use tina_base::{device::Hardware, late_warnings};
 use tina_model_files::{
     Dtype, ModelConfig, ModelError, Result, tensors::with_slices, weights::Weights,
 };
-use tina_torch::{Handle, Process};
+use tina_torch::{Handle, Process, Reply};
 
 pub use self::self_test::torch_self_test;
 use crate::{
     Adapter, AllowedTokens, LoadOptions,
     backend::Backend,
     kernels::{operations, thread_pool},
+    lock,
 };
 
 /// A model in a child process.
@@ -32,22 +33,41 @@ struct TorchModel {
     process: Arc<Process>,
     hardware: Hardware,
     vocab_size: usize,
-    loaded: Loaded,
+    /// This changes if the model overflows in f16, and is loaded again in f32.
+    loaded: Arc<Mutex<Loaded>>,
+    /// There is one for each shortcut that the model doesn't allow, and for an overflow at load.
+    warnings: Vec<String>,
 }
 
 /// What the call `load` returns.
 #[derive(Debug, Deserialize)]
+struct LoadReply {
+    #[serde(flatten)]
+    loaded: Loaded,
+    warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
 struct Loaded {
     dtype: String,
     /// A value of `Batching` in `sampling.py`.
     batching: String,
     can_pack: bool,
-    /// There is one for each shortcut that the model doesn't allow, with the reason.
-    warnings: Vec<String>,
     /// The saved activations of one token in all layers, without those of LoRA.
     activation_bytes: usize,
     weight_bytes: usize,
     memory: Option<Memory>,
+}
+
+impl Loaded {
+    /// The size of an activation.
+    fn value_bytes(&self) -> usize {
+        if self.dtype == Dtype::F32.as_str() {
+            4
+        } else {
+            2
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -68,7 +88,7 @@ pub(crate) fn check(hardware: Hardware) -> Result<(), tina_torch::Error> {
 }
 
 pub(crate) fn supports(dtype: Dtype) -> bool {
-    matches!(dtype, Dtype::Auto | Dtype::F32 | Dtype::Bf16)
+    matches!(dtype, Dtype::Auto | Dtype::F32 | Dtype::Bf16 | Dtype::F16)
 }
 
 pub(crate) fn load(
@@ -79,7 +99,7 @@ pub(crate) fn load(
 ) -> Result<Box<dyn Backend>> {
     if !supports(options.dtype) {
         return Err(ModelError::Unsupported(format!(
-            "the PyTorch backend computes in f32 or bf16, not in {}: set `model.dtype` to \"auto\"",
+            "the PyTorch backend computes in f32, bf16 or f16, not in {}: set `model.dtype` to \"auto\"",
             options.dtype.as_str()
         )));
     }
@@ -95,7 +115,7 @@ pub(crate) fn load(
         "dtype": options.dtype.as_str(),
         "threads": thread_pool::threads(),
     });
-    let loaded: Loaded = process.call("load", &arguments, &[])?.parse()?;
+    let LoadReply { loaded, warnings } = process.call("load", &arguments, &[])?.parse()?;
     tracing::info!(
         loaded.dtype,
         loaded.batching,
@@ -106,11 +126,39 @@ pub(crate) fn load(
         process,
         hardware,
         vocab_size: config.vocab_size,
-        loaded,
+        loaded: Arc::new(Mutex::new(loaded)),
+        warnings,
     }))
 }
 
 impl TorchModel {
+    fn loaded(&self) -> Loaded {
+        lock(&self.loaded).clone()
+    }
+
+    /// Makes a call that runs the model. Any such call may fall back to something slower, also if it
+    /// fails afterwards: to f32 after an overflow, or to a decoding step that isn't compiled.
+    fn compute(&self, name: &str, arguments: &Value, payload: &[u8]) -> Result<Reply> {
+        let reply = self.process.call(name, arguments, payload);
+
+        let warnings: Vec<String> = self
+            .process
+            .call("take_warnings", &json!({}), &[])?
+            .parse()?;
+        if !warnings.is_empty() {
+            let loaded = self
+                .process
+                .call("loaded_model", &json!({}), &[])?
+                .parse()?;
+            *lock(&self.loaded) = loaded;
+        }
+        for warning in warnings {
+            tracing::warn!("{warning}");
+            late_warnings::add(warning);
+        }
+        Ok(reply?)
+    }
+
     /// Returns the number of an adapter in the process. It is sent there on first use.
     fn adapter_id(&self, adapter: Option<&Adapter>) -> Result<Option<u64>> {
         let Some(adapter) = adapter else {
@@ -142,15 +190,6 @@ impl TorchModel {
         }
         rows.flat_map(|allowed| allowed.to_bits(self.vocab_size))
             .collect()
-    }
-
-    /// The size of an activation.
-    fn value_bytes(&self) -> usize {
-        if self.loaded.dtype == Dtype::Bf16.as_str() {
-            2
-        } else {
-            4
-        }
     }
 }
 

@@ -3,19 +3,23 @@
 //! The process owns the keys and values, so the pages here only count their memory. To the KV cache,
 //! a whole sequence looks like a recurrent state: it can be copied and continued, but not cut.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
 use serde_json::{Value, json};
 use tina_model_files::{ModelConfig, ModelError, Result};
 use tina_torch::{Handle, Reply};
 
-use super::{TorchModel, memory};
+use super::{Loaded, TorchModel, memory};
 use crate::{
     SampleSpec, Sampled,
     backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
     decoder::{PassResult, SamplingPass},
     kernels::attention::PAGE,
     kv::{KvCache, PassStates},
+    lock,
 };
 
 /// Padding takes up to as much memory again. `static_cache.py` splits a batch that would need more.
@@ -28,6 +32,9 @@ pub(super) struct TorchPages {
     engine: Handle,
     layout: KvLayout,
     count: usize,
+    /// The size of a key's element that `layout` assumes.
+    value_bytes: usize,
+    loaded: Arc<Mutex<Loaded>>,
 }
 
 /// A prompt or a completion in the process.
@@ -39,18 +46,18 @@ struct Sequence {
 
 impl TorchPages {
     pub(super) fn new(model: &TorchModel, config: &ModelConfig) -> Self {
+        let value_bytes = model.loaded().value_bytes();
         Self {
             engine: model.process.handle(),
             layout: KvLayout {
-                page_bytes: KV_OVERHEAD
-                    * PAGE
-                    * config.kv_elements_per_token()
-                    * model.value_bytes(),
+                page_bytes: KV_OVERHEAD * PAGE * config.kv_elements_per_token() * value_bytes,
                 state_bytes: (config.state_floats() * size_of::<f32>()).max(1),
                 shares_prompts: false,
                 reserves_pages: false,
             },
             count: 0,
+            value_bytes,
+            loaded: Arc::clone(&model.loaded),
         }
     }
 }
@@ -75,7 +82,17 @@ impl KvStorage for TorchPages {
     }
 
     /// A pass that runs out of memory fails, and the engine then retries with fewer sequences.
-    fn check_room(&self, _bytes: usize) -> Result<()> {
+    ///
+    /// After a fallback to f32, the engine's limit is too high, and it would grow back to it after each
+    /// failure. So the cache is kept within half of the memory that the larger model has left.
+    fn check_room(&self, bytes: usize) -> Result<()> {
+        let loaded = lock(&self.loaded);
+        let growth = loaded.value_bytes() / self.value_bytes;
+        let needed = growth * (self.count * self.layout.page_bytes + bytes);
+        if growth > 1 && loaded.memory.is_some_and(|memory| needed > memory.free / 2) {
+            let reason = "the KV cache is twice as large in f32".to_owned();
+            return Err(tina_torch::Error::OutOfMemory(reason).into());
+        }
         Ok(())
     }
 
@@ -139,10 +156,7 @@ impl TorchModel {
                 .iter()
                 .map(|spec| &spec.allowed),
         );
-        let reply = self
-            .process
-            .call("advance", &arguments, bytemuck::cast_slice(&masks))?;
-        self.log_sampling_warnings();
+        let reply = self.compute("advance", &arguments, bytemuck::cast_slice(&masks))?;
 
         let slots = match &pass.sampling_params {
             Some(params) => Some(sampled(reply, params.len())?),
@@ -156,15 +170,6 @@ impl TorchModel {
             prompts: pass.ended().map(last_logits).collect(),
             slots,
         })
-    }
-
-    /// Some fallbacks happen long after loading, such as when the decoding step fails to compile.
-    fn log_sampling_warnings(&self) {
-        let reply = self.process.call("take_sampling_warnings", &json!({}), &[]);
-        let warnings: Vec<String> = reply.and_then(Reply::parse).unwrap_or_default();
-        for warning in warnings {
-            tracing::warn!("{warning}");
-        }
     }
 
     pub(super) fn sample_first(&self, rows: &[(&DeviceData, SampleSpec)]) -> Result<Vec<Sampled>> {

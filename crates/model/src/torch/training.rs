@@ -90,7 +90,7 @@ impl TorchModel {
             "seed": seed,
             "saved_layers": keep.map(|keep| keep.layers),
         });
-        self.process.call("forward", &arguments, &[])?;
+        self.compute("forward", &arguments, &[])?;
         Ok(saved)
     }
 
@@ -108,9 +108,7 @@ impl TorchModel {
             "distribution": dist,
         });
         let masks = self.masks(allowed.iter());
-        let reply = self
-            .process
-            .call("log_probs", &arguments, bytemuck::cast_slice(&masks))?;
+        let reply = self.compute("log_probs", &arguments, bytemuck::cast_slice(&masks))?;
         let values = reply.tensor(2 * targets.len())?;
         let pairs = values.chunks_exact(2).map(|pair| TokenLogProb {
             logprob: pair[0],
@@ -133,8 +131,7 @@ impl TorchModel {
             let arguments = json!({"saved": saved.id, "first": first, "count": count});
             take(
                 &self
-                    .process
-                    .call("logits", &arguments, &[])?
+                    .compute("logits", &arguments, &[])?
                     .tensor(count * self.vocab_size)?,
             );
         }
@@ -164,9 +161,10 @@ impl TorchModel {
                 .map(|target| copies * target.inner + lora.rank)
                 .sum()
         });
+        let loaded = self.loaded();
         let layers = config.layers.max(1);
-        let input = shape.rows * config.hidden_size * self.value_bytes();
-        let token_bytes = self.loaded.activation_bytes + lora_values * self.value_bytes();
+        let input = shape.rows * config.hidden_size * loaded.value_bytes();
+        let token_bytes = loaded.activation_bytes + lora_values * loaded.value_bytes();
         let activations = input + shape.rows * token_bytes / layers;
 
         // With a mask, some of PyTorch's kernels store the attention scores of all heads. If they
@@ -174,7 +172,7 @@ impl TorchModel {
         let scores = config.heads * shape.seen * F32;
         let saved_scores = shape.seen * self.saved_score_bytes() / layers;
         PassMemory {
-            weights: self.loaded.weight_bytes,
+            weights: loaded.weight_bytes,
             layers,
             layer: activations + saved_scores,
             input,

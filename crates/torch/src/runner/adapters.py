@@ -33,7 +33,16 @@ class LoraWeights:
 
     def rounded(self, dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns two matrices whose product is the scaled update."""
-        return (self.a * OFF_GRID).to(dtype), (self.b * (self.scale / OFF_GRID)).to(dtype)
+        factor = OFF_GRID / self._imbalance() if dtype is torch.float16 else OFF_GRID
+        return (self.a * factor).to(dtype), (self.b * (self.scale / factor)).to(dtype)
+
+    def _imbalance(self) -> torch.Tensor:
+        """Returns the factor that gives A and B the same magnitude, if B is the smaller one and isn't zero.
+
+        B starts at zero and grows by the learning rate, such as 1e-6, or 1e-8 during warm-up. fp16 has steps of 6e-8.
+        """
+        ratio = self.a.detach().abs().max() / (self.b.detach().abs().max() * self.scale)
+        return ratio.nan_to_num(nan=1.0, posinf=1.0).clamp(min=1.0).sqrt()
 
 
 class LoraLinear(torch.nn.Module):
@@ -121,6 +130,9 @@ class FusedLoraLinear(LoraLinear):
         if not torch.is_grad_enabled() or self.lora is None:
             return self.base(torch.cat([x, functional.linear(self.dropped(x), self.a)], dim=-1))
 
+        if self.a.dtype is torch.float16:
+            return Fp16FusedMatmul.apply(x, self.dropped(x), self.lora.a, self.lora.b * self.lora.scale, self)
+
         a, b = self.lora.rounded(self.a.dtype)
         return FusedMatmul.apply(x, functional.linear(self.dropped(x), a), b, self)
 
@@ -146,9 +158,36 @@ class FusedMatmul(torch.autograd.Function):
         return x_grad, grad @ b, b_grad, None
 
 
+class Fp16FusedMatmul(torch.autograd.Function):
+    """Computes `x Wᵀ + dropped Aᵀ Bᵀ` with the layer's copies in fp16, and the gradients of A and B in f32.
+
+    No loss scale would fit both into fp16: that of A is proportional to a tiny B, and that of B sums over all tokens.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any, x: torch.Tensor, dropped: torch.Tensor, a: torch.Tensor, b: torch.Tensor, linear: FusedLoraLinear
+    ) -> torch.Tensor:
+        ctx.save_for_backward(dropped, a, b)
+        ctx.linear = linear
+        return linear.base(torch.cat([x, functional.linear(dropped, linear.a)], dim=-1)).detach()
+
+    @staticmethod
+    def backward(ctx: Any, grad: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor, None]:
+        dropped, a, b = ctx.saved_tensors
+        x_grad = (grad @ ctx.linear.fused_weight())[..., : ctx.linear.in_features]
+
+        inputs = dropped.reshape(-1, a.shape[1]).float()
+        output_grad = grad.reshape(-1, b.shape[0]).float()
+        hidden_grad = output_grad @ b
+        dropped_grad = (hidden_grad @ a).to(dropped.dtype).view(dropped.shape)
+        return x_grad, dropped_grad, hidden_grad.T @ inputs, output_grad.T @ (inputs @ a.T), None
+
+
 @dataclass
 class Adapter:
-    weights: dict[LoraLinear, LoraWeights]
+    # The keys are the layers' paths, so an adapter outlives a model that is loaded again.
+    weights: dict[str, LoraWeights]
     # A and B of each layer.
     parameters: list[torch.nn.Parameter]
 
@@ -157,7 +196,7 @@ class Adapters:
     def __init__(self, model: Any) -> None:
         self.model = model
         self.layer_paths = list(decoder_layers(model))
-        self.linears: list[LoraLinear] = []
+        self.linears: dict[str, LoraLinear] = {}
         self.active: Adapter | None = None
         self.dropout = 0.0
 
@@ -169,10 +208,15 @@ class Adapters:
 
         weights = {}
         for target, a, b in zip(targets, parameters[::2], parameters[1::2], strict=True):
-            linear = self._wrap(self._own_path(target["path"]))
-            linear.reserve(rank)
-            weights[linear] = LoraWeights(a, b, scale)
-        return Adapter(weights, parameters)
+            weights[self._own_path(target["path"])] = LoraWeights(a, b, scale)
+        adapter = Adapter(weights, parameters)
+        self.reserve(adapter)
+        return adapter
+
+    def reserve(self, adapter: Adapter) -> None:
+        """Makes room for an adapter in each of its layers."""
+        for path, lora in adapter.weights.items():
+            self._wrap(path).reserve(len(lora.a))
 
     def _wrap(self, path: str) -> LoraLinear:
         module = self.model.get_submodule(path)
@@ -184,7 +228,7 @@ class Adapters:
         linear = FusedLoraLinear(module) if module.weight.dtype in DTYPES.values() else LoraLinear(module)
         parent, _, name = path.rpartition(".")
         setattr(self.model.get_submodule(parent), name, linear)
-        self.linears.append(linear)
+        self.linears[path] = linear
         return linear
 
     def _own_path(self, path: str) -> str:
@@ -200,6 +244,6 @@ class Adapters:
         # If a copy fails halfway, the next call must not take either adapter for the active one.
         self.active = Adapter({}, [])
         weights = {} if adapter is None else adapter.weights
-        for linear in self.linears:
-            linear.activate(weights.get(linear), dropout)
+        for path, linear in self.linears.items():
+            linear.activate(weights.get(path), dropout)
         self.active, self.dropout = adapter, dropout

@@ -2,24 +2,35 @@
 
 Rust numbers the objects that it creates here, and says when it has dropped them. A call gets its JSON arguments by
 name, and binary data in `payload`. It returns either a JSON value or a tensor.
+
+If a call overflows in fp16, the model is loaded in f32 and the call is repeated, so Rust never gets its result.
 """
 
+import contextlib
+import gc
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
 from . import devices, loading, progress
+from .adapters import Adapter
 from .distribution import Distribution, unpack_masks
-from .graphs import default_acceleration
+from .fp16 import Overflow
+from .graphs import default_acceleration, reporting
 from .policy import Policy
 from .probe import Abilities, probe
 from .sampling import Continuation, Sampler
-from .training import Pass, Rows, Segment, Targets, saved_score_bytes
+from .training import Pass, PassInputs, Rows, Segment, Targets, saved_score_bytes
+
+Result = TypeVar("Result")
 
 
 class Calls:
     # `load` sets these.
+    folder: str
+    device: torch.device
+    loaded: dict[str, Any]
     policy: Policy
     abilities: Abilities
     sampler: Sampler
@@ -29,6 +40,8 @@ class Calls:
         # These are the adapters, training passes and gradients. Sequences are in the sampler.
         self.objects: dict[int | None, Any] = {None: None}
         self.payload = bytearray()
+        self.warnings: list[str] = []
+        self.warnings_taken = 0
 
     def release(self, ids: list[int]) -> None:
         for released in ids:
@@ -56,24 +69,94 @@ class Calls:
 
     def load(self, folder: str, device: str, dtype: str, threads: int) -> dict[str, Any]:
         torch.set_num_threads(threads)
-        opened = devices.open_device(device)
-        dtype = devices.choose_dtype(opened, dtype)
-        self.policy = Policy(loading.load_model(folder, opened, dtype), opened)
+        self.folder = folder
+        self.device = devices.open_device(device)
+        with contextlib.suppress(Overflow):
+            self._load(devices.choose_dtype(self.device, dtype))
+            return {**self.loaded, "warnings": self.take_warnings()}
+
+        self._load_in_f32("at load", [])
+        return {**self.loaded, "warnings": self.take_warnings()}
+
+    def _load(self, dtype: str) -> None:
+        self.policy = Policy(loading.load_model(self.folder, self.device, dtype), self.device)
         self.abilities = probe(self.policy)
         self.policy.score_bytes = saved_score_bytes(self.policy, self.abilities.max_packed)
         progress.watch(self.policy, self.report_progress)
-        acceleration = default_acceleration(opened, self.report_progress)
+        acceleration = default_acceleration(self.device, self.report_progress)
         self.sampler = Sampler(self.policy, self.abilities.batching, acceleration)
         self.sampler.try_acceleration()
-        return {
+        self.warnings += self.abilities.warnings
+        self.loaded = {
             "dtype": dtype,
             "batching": self.abilities.batching.value,
             "can_pack": self.abilities.max_packed > 0,
-            "warnings": self.abilities.warnings + self.take_sampling_warnings(),
             "activation_bytes": self.abilities.activation_bytes,
             "weight_bytes": sum(weight.nbytes for weight in self.policy.model.parameters()),
             "memory": self.memory(),
         }
+
+    def _load_in_f32(self, when: str, adapters: list[Adapter]) -> None:
+        """Frees the model in fp16 first, because both may not fit. The caller must hold no reference to it."""
+        vars(self).pop("sampler", None)
+        del self.policy
+        torch.compiler.reset()
+        gc.collect()
+        devices.memory(self.device)
+
+        overflow = f"the model overflows in fp16 ({when})"
+        try:
+            with reporting(self.report_progress):
+                self._load("f32")
+            for adapter in adapters:
+                self.policy.adapters.reserve(adapter)
+        except Exception as error:
+            if devices.is_out_of_memory(error):
+                raise devices.ModelLost(
+                    f"{overflow}, and {self.device} has too little memory for it in f32. "
+                    "Use another model, or a GPU with bf16 or more memory"
+                ) from error
+            raise devices.ModelLost(f"{overflow}, and loading it in f32 has failed: {error}") from error
+        self.warnings.append(
+            f"{overflow}, so {self.device} now computes it in f32, which takes twice the memory and is slower on a "
+            'GPU. A new run with model.dtype = "f32" plans for that from the start'
+        )
+
+    def _switch_to_f32(self, when: str) -> None:
+        """Keeps all of Rust's objects. Sequences are prefilled, and passes computed, again when they are next used."""
+        self._discard_activations()
+        adapters = [one for one in self.objects.values() if isinstance(one, Adapter)]
+        adapters += [one.adapter for one in self.objects.values() if isinstance(one, PassInputs) and one.adapter]
+        texts, first_logits = self.sampler.texts, self.sampler.first_logits()
+        self.warnings += self.sampler.warnings
+
+        self._load_in_f32(when, adapters)
+        self.sampler.take_over(texts, first_logits)
+
+    def _discard_activations(self) -> None:
+        for id, one in self.objects.items():
+            if isinstance(one, Pass):
+                self.objects[id] = one.inputs
+        # The number of layers whose activations fit was planned for fp16.
+        for one in self.objects.values():
+            if isinstance(one, PassInputs) and one.saved_layers is not None:
+                one.saved_layers = 0
+
+    def _with_pass(self, id: int, use: Callable[[Pass], Result]) -> Result:
+        """Calls `use` with a training pass, and after an overflow again with the same pass in f32."""
+        with contextlib.suppress(Overflow):
+            return use(self._computed_pass(id))
+
+        self._switch_to_f32("in a training pass")
+        return use(self._computed_pass(id))
+
+    def _computed_pass(self, id: int) -> Pass:
+        if isinstance(self.objects[id], PassInputs):
+            self.objects[id] = Pass(self.policy, self.objects[id], self.abilities.max_packed)
+        return self.objects[id]
+
+    def loaded_model(self) -> dict[str, Any]:
+        return self.loaded
 
     def memory(self) -> dict[str, int] | None:
         return devices.memory(self.policy.device)
@@ -84,9 +167,13 @@ class Calls:
     def score_bytes(self) -> int:
         return self.policy.score_bytes
 
-    def take_sampling_warnings(self) -> list[str]:
-        taken = list(self.sampler.warnings)
+    def take_warnings(self) -> list[str]:
+        """Returns each warning only once, although a model that is loaded again repeats its own."""
+        self.warnings += self.sampler.warnings
         self.sampler.warnings.clear()
+        distinct = list(dict.fromkeys(self.warnings))
+        taken = distinct[self.warnings_taken :]
+        self.warnings_taken = len(distinct)
         return taken
 
     def add_adapter(self, id: int, targets: list[dict[str, Any]], rank: int, scale: float) -> None:
@@ -98,14 +185,39 @@ class Calls:
         self, engine: int, adapter: int | None, prompts: list[Any], sequences: list[Any], sampling: list[Any] | None
     ) -> torch.Tensor:
         """Returns the next token of each sequence, or without `sampling` the logits of prompts and sequences."""
+        continuations = [Continuation(*sequence) for sequence in sequences]
+        with contextlib.suppress(Overflow):
+            return self._advance(engine, adapter, dict(prompts), continuations, sampling)
+
+        self._switch_to_f32("in sampling")
+        # The sampler has already appended the new tokens.
+        continuations = [Continuation(one.id, one.prompt, []) for one in continuations]
+        return self._advance(engine, adapter, dict(prompts), continuations, sampling)
+
+    def _advance(
+        self,
+        engine: int,
+        adapter: int | None,
+        prompts: dict[int, list[int]],
+        sequences: list[Continuation],
+        sampling: list[Any] | None,
+    ) -> torch.Tensor:
         self.policy.adapters.activate(self.objects[adapter])
-        self.sampler.add_prompts(dict(prompts))
-        logits = [self.sampler.prompts[prompt].logits[None] for prompt, _ in prompts if sampling is None]
+        self.sampler.add_prompts(prompts)
+        logits = [self.sampler.prompts[prompt].logits[None] for prompt in prompts]
         if sequences:
-            logits.append(self.sampler.advance(engine, [Continuation(*sequence) for sequence in sequences]))
-        if not logits:
-            return torch.empty(0)
-        return torch.cat(logits) if sampling is None else self._sample(logits[0], sampling)
+            logits.append(self.sampler.advance(engine, sequences))
+
+        result = torch.empty(0)
+        if sampling is None and logits:
+            result = torch.cat(logits)
+        elif sampling is not None and sequences:
+            result = self._sample(logits[-1], sampling)
+
+        # This waits for the device, so it comes after all kernels have been launched.
+        for rows in logits:
+            self.policy.check_overflow(rows)
+        return result
 
     def first_tokens(self, prompts: list[int], sampling: list[Any]) -> torch.Tensor:
         return self._sample(torch.stack([self.sampler.prompts[prompt].logits for prompt in prompts]), sampling)
@@ -128,23 +240,22 @@ class Calls:
     def forward(
         self, id: int, adapter: int | None, rows: dict[str, Any], dropout: float, seed: int, saved_layers: int | None
     ) -> None:
-        if dropout:
-            torch.manual_seed(seed)
         packed = Rows(rows["tokens"], rows["positions"], [Segment(*segment) for segment in rows["segments"]])
-        max_packed = self.abilities.max_packed
-        self.objects[id] = Pass(self.policy, packed, self.objects[adapter], dropout, saved_layers, max_packed)
+        self.objects[id] = PassInputs(packed, self.objects[adapter], dropout, seed, saved_layers)
+        self._with_pass(id, lambda _: None)
 
     def log_probs(self, saved: int, rows: list[int], tokens: list[int], distribution: dict[str, Any]) -> torch.Tensor:
         tensor = self.policy.tensor
         targets = Targets(tensor(rows), tensor(tokens), self._masks(len(rows)), Distribution(**distribution))
-        return self.objects[saved].score(targets)
+        return self._with_pass(saved, lambda own: own.score(targets))
 
-    @torch.no_grad()
     def logits(self, saved: int, first: int, count: int) -> torch.Tensor:
-        return self.policy.logits(self.objects[saved].hidden[first : first + count])
+        return self._with_pass(saved, lambda own: own.logits(first, count))
 
     def backward(self, id: int, saved: int) -> None:
-        self.objects[id] = self.objects.pop(saved).backward(self._payload(torch.float32))
+        logprob_grads = self._payload(torch.float32)
+        self.objects[id] = self._with_pass(saved, lambda own: own.backward(logprob_grads))
+        del self.objects[saved]
 
     def add_gradients(self, own: int, other: int) -> None:
         self.objects[own] += self.objects[other]

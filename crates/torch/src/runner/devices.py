@@ -4,9 +4,16 @@ from typing import Any
 
 import torch
 
+# NVIDIA's GPUs have tensor cores for fp16 from Volta on.
+MIN_FP16_CAPABILITY = (7, 0)
+
 
 class Refusal(Exception):
     """An error whose message is complete, and is shown to the user as it is."""
+
+
+class ModelLost(Refusal):
+    """The process has no model any more, so every later call would fail too."""
 
 
 def available() -> list[str]:
@@ -27,6 +34,8 @@ def open_device(name: str) -> torch.device:
         # Convolutions by default, and matmuls in some containers, round f32 to 11 bits. The probe needs true f32.
         torch.backends.cudnn.allow_tf32 = False
         torch.backends.cuda.matmul.allow_tf32 = False
+        # Partial sums in fp16 could overflow where the whole sum doesn't.
+        torch.backends.cuda.matmul.allow_fp16_reduced_precision_reduction = False
     return device
 
 
@@ -40,10 +49,18 @@ def supports_bf16(device: torch.device) -> bool:
     return device.type == "cpu" or bool(torch.backends.mps.is_macos_or_newer(14, 0))
 
 
+def default_dtype(device: torch.device) -> str:
+    """Prefers bf16, in which no model overflows. Most CPUs only emulate 16 bits."""
+    if device.type != "cpu" and supports_bf16(device):
+        return "bf16"
+    if device.type == "cuda" and torch.cuda.get_device_capability(device) >= MIN_FP16_CAPABILITY:
+        return "f16"
+    return "f32"
+
+
 def choose_dtype(device: torch.device, wanted: str) -> str:
-    """Never chooses f16, in which the attention of models such as Qwen2 overflows. Most CPUs only emulate bf16."""
     if wanted == "auto":
-        return "bf16" if device.type != "cpu" and supports_bf16(device) else "f32"
+        return default_dtype(device)
     if wanted == "bf16" and not supports_bf16(device):
         raise Refusal(f'{model_name(device)} doesn\'t support bf16: set model.dtype to "auto"')
     return wanted

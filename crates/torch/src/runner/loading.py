@@ -10,7 +10,7 @@ from transformers.pytorch_utils import Conv1D
 from .devices import Refusal
 
 TRUST_VARIABLE = "TINA_TRUST_REMOTE_CODE"
-DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
+DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16, "f16": torch.float16}
 # Routers of a mixture of experts stay frozen, because a small change to them switches experts.
 ROUTERS = ("gate", "router", "shared_expert_gate")
 # This is the context length of a model whose config states none.

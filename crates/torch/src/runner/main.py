@@ -26,7 +26,7 @@ def answer(calls: Calls, request: dict[str, Any]) -> tuple[dict[str, Any], Any]:
             return {"result": None}, devices.to_host(result)
         return {"result": result}, b""
     except devices.Refusal as refusal:
-        return {"error": str(refusal)}, b""
+        return {"error": str(refusal), "is_fatal": isinstance(refusal, devices.ModelLost)}, b""
     except Exception as error:  # noqa: BLE001
         traceback.print_exc()
         return {"error": f"{type(error).__name__}: {error}", "is_out_of_memory": devices.is_out_of_memory(error)}, b""

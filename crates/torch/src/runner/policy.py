@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.utils.checkpoint import checkpoint
 
+from . import fp16
 from .adapters import Adapters
 from .devices import Refusal
 from .loading import decoder_layers
@@ -36,6 +37,11 @@ def query_size(model: Any) -> int:
     return int(model.get_output_embeddings().weight.shape[1])
 
 
+def masked_score(dtype: torch.dtype) -> float:
+    """Returns what an additive attention mask hides a key with. Real scores can exceed the range of fp16."""
+    return -torch.inf if dtype is torch.float16 else torch.finfo(dtype).min
+
+
 class Policy:
     def __init__(self, model: Any, device: torch.device) -> None:
         self.model = model.eval().requires_grad_(False)
@@ -52,6 +58,13 @@ class Policy:
         self.transforms_logits = True
         # What attention saves for the backward pass, for each query and key in all layers. It is 0 if it is fused.
         self.score_bytes = 0
+        self.is_fp16 = model.dtype is torch.float16
+        self.loss_scale = fp16.LossScale()
+
+    def check_overflow(self, values: torch.Tensor) -> None:
+        """Waits for the device in fp16. In other types, Rust reports values that aren't finite."""
+        if self.is_fp16 and not fp16.is_finite(values):
+            raise fp16.Overflow
 
     def tensor(self, values: Any, dtype: torch.dtype = torch.long) -> torch.Tensor:
         return self.upload(torch.tensor(values, dtype=dtype))

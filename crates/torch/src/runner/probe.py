@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from . import devices
+from . import devices, fp16
 from .batch import is_mergeable
 from .policy import Policy
 from .sampling import Batching, Continuation, Sampler
@@ -27,7 +27,10 @@ TEXTS = [[5, 9, 12, 7, 14, 6, 11], [5, 9, 13, 8, 10, 15]]
 # The texts share their first two tokens.
 ROWS = Rows(TEXTS[0] + TEXTS[1][2:], [*range(7), *range(2, 6)], [Segment(0, 7, []), Segment(7, 4, [[0, 2]])])
 # The largest error of the logits that rounding explains, relative to their spread.
-TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.08}
+TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.08, torch.float16: 0.02}
+# A model whose logits in fp16 are further than this from those in f32 has lost a value to the range of fp16.
+MAX_FP16_ERROR = 0.25
+HALF_TYPES = (torch.bfloat16, torch.float16)
 # What the user loses without each way to decode, by its value in `Batching`.
 WITHOUT_BATCHING = {
     "static": "decoding can't use a preallocated cache, so each step copies the cache and isn't compiled",
@@ -49,12 +52,12 @@ class Abilities:
 
 
 def widened(value: Any) -> Any:
-    """Replaces bf16 by f32, in tensors and as a type."""
+    """Replaces bf16 and fp16 by f32, in tensors and as a type."""
     if isinstance(value, torch.Tensor):
-        return value.float() if value.dtype is torch.bfloat16 else value
+        return value.float() if value.dtype in HALF_TYPES else value
     if type(value) in (list, tuple):
         return type(value)(widened(member) for member in value)
-    return torch.float32 if value is torch.bfloat16 else value
+    return torch.float32 if isinstance(value, torch.dtype) and value in HALF_TYPES else value
 
 
 class ComputeInF32(TorchFunctionMode):
@@ -72,10 +75,19 @@ def plain_logits(policy: Policy) -> list[torch.Tensor]:
     return [policy.model(input_ids=policy.tensor([text])).logits[0].float() for text in TEXTS]
 
 
+def relative_error(found: torch.Tensor, expected: torch.Tensor) -> float:
+    """Returns the largest error of a row of logits, relative to its spread."""
+    found, expected = found.float(), expected.float()
+    spread = (expected - expected.mean(-1, keepdim=True)).norm(dim=-1)
+    error = (found - expected).norm(dim=-1)
+    return float(torch.where(error == 0, 0.0, error / spread).max())
+
+
 class Reference:
     """The plain forward pass in the most precise type that the model runs in."""
 
     def __init__(self, policy: Policy) -> None:
+        self.policy = policy
         self.is_widened = policy.model.dtype is not torch.float32
         self.dtype = torch.float32
         try:
@@ -95,27 +107,35 @@ class Reference:
 
     def difference(self, found: torch.Tensor, expected: torch.Tensor) -> str | None:
         """Describes a difference that rounding doesn't explain."""
-        found, expected = found.float(), expected.float()
-        spread = (expected - expected.mean(-1, keepdim=True)).norm(dim=-1)
-        error = (found - expected).norm(dim=-1)
-        if (error <= TOLERANCES[self.dtype] * spread).all():
+        error = relative_error(found, expected)
+        if error <= TOLERANCES[self.dtype]:
             return None
-        name = "f32" if self.dtype is torch.float32 else "bf16, which may be mere rounding"
-        return f"the logits differ by {float((error / spread).max()):.1%} in {name}"
+        name = "f32" if self.dtype is torch.float32 else "16 bits, which may be mere rounding"
+        return f"the logits differ by {error:.1%} in {name}"
 
     def objection(self, shortcut: Callable[[], torch.Tensor], expected: torch.Tensor) -> str | None:
         """Returns the reason not to use a shortcut, if there is one."""
         try:
             # The model's own type may have other kernels, so the shortcut must run in that one too.
-            if self.is_widened and not shortcut().isfinite().all():
-                return "the logits are not finite"
+            if self.is_widened:
+                logits = shortcut()
+                self.policy.check_overflow(logits)
+                if not logits.isfinite().all():
+                    return "the logits are not finite"
             with self.precision():
                 return self.difference(shortcut(), expected)
         except Exception as error:
-            if devices.is_out_of_memory(error):
+            if devices.is_out_of_memory(error) or isinstance(error, fp16.Overflow):
                 raise
             first_line = str(error).strip().partition("\n")[0]
             return f"{type(error).__name__}: {first_line}"
+
+
+def check_fp16_range(policy: Policy, reference: Reference) -> None:
+    """An overflow can leave the logits finite. For example, a norm that squares in fp16 then returns zeros."""
+    error = relative_error(torch.cat(plain_logits(policy)), torch.cat(reference.logits))
+    if not error <= MAX_FP16_ERROR:
+        raise fp16.Overflow
 
 
 def check_causality(policy: Policy, reference: Reference) -> None:
@@ -124,6 +144,7 @@ def check_causality(policy: Policy, reference: Reference) -> None:
     with reference.precision():
         one = policy.model(input_ids=policy.tensor([first[:6], second])).logits
         other = policy.model(input_ids=policy.tensor([second, first[:0:-1]])).logits
+    policy.check_overflow(torch.cat([one, other]))
     if difference := reference.difference(one[0, :2], other[0, :2]):
         raise devices.Refusal(
             "this model's logits depend on later tokens or on other texts of a batch, "
@@ -133,7 +154,7 @@ def check_causality(policy: Policy, reference: Reference) -> None:
 
 def transforms_logits(policy: Policy) -> bool:
     """A cap leaves small logits unchanged, so large ones are compared. Both calls of the head have the same shape."""
-    hidden = padded_hidden(policy, ROWS) * 100
+    hidden = (padded_hidden(policy, ROWS) * 100).nan_to_num()
     return not torch.equal(policy.logits(hidden).float(), policy.head(hidden[None])[0].float())
 
 
@@ -142,7 +163,9 @@ def decoded_logits(policy: Policy, batching: Batching) -> torch.Tensor:
     first, second = TEXTS
     sampler = Sampler(policy, batching)
     sampler.add_prompts({0: first[:4], 1: second[:3]})
-    if batching is Batching.MERGED and not is_mergeable(sampler.prompts[0].batch.cache):
+    prefilled = sampler.prompts[0].batch
+    assert prefilled is not None
+    if batching is Batching.MERGED and not is_mergeable(prefilled.cache):
         raise TypeError("the cache is of an unknown kind")
     sampler.advance(0, [Continuation(2, 0, first[4:5]), Continuation(3, 0, second[4:5])])
     sampler.advance(0, [Continuation(2, 0, first[5:6]), Continuation(4, 1, second[3:4])])
@@ -194,9 +217,13 @@ def choose_batching(policy: Policy, reference: Reference) -> tuple[Batching, lis
 
 @torch.no_grad()
 def probe(policy: Policy) -> Abilities:
-    if not policy.model(input_ids=policy.tensor(TEXTS[:1])).logits.isfinite().all():
+    logits = policy.model(input_ids=policy.tensor(TEXTS[:1])).logits
+    policy.check_overflow(logits)
+    if not logits.isfinite().all():
         raise devices.Refusal('the model\'s logits are not finite on this device: try model.dtype = "f32"')
     reference = Reference(policy)
+    if policy.is_fp16:
+        check_fp16_range(policy, reference)
     check_causality(policy, reference)
     policy.transforms_logits = transforms_logits(policy)
 

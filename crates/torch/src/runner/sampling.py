@@ -35,7 +35,8 @@ class Batching(enum.Enum):
 
 @dataclass
 class Prompt:
-    batch: Batch
+    # Without a batch, each sequence of the prompt is prefilled by itself.
+    batch: Batch | None
     row: int
     logits: torch.Tensor
 
@@ -82,6 +83,14 @@ class Sampler:
         self.running.clear()
         self.restoring.clear()
 
+    def first_logits(self) -> dict[int, torch.Tensor]:
+        return {prompt: prefilled.logits for prompt, prefilled in self.prompts.items()}
+
+    def take_over(self, texts: dict[int, list[int]], first_logits: dict[int, torch.Tensor]) -> None:
+        """Continues the prompts and sequences of another model's sampler, without its caches."""
+        self.texts = texts
+        self.prompts = {prompt: Prompt(None, 0, logits.float()) for prompt, logits in first_logits.items()}
+
     @torch.no_grad()
     def try_acceleration(self) -> None:
         """Adds the warnings that can be known before the first sample."""
@@ -107,7 +116,7 @@ class Sampler:
                 self.prompts[prompt] = Prompt(batch, row, logits[row])
 
     def advance(self, engine: int, sequences: list[Continuation]) -> torch.Tensor:
-        """Returns the next logits of each sequence."""
+        """Returns the next logits of each sequence. One without new tokens is prefilled again."""
         joining = self._joining(sequences)
         for sequence in sequences:
             if sequence.id not in self.texts:
@@ -128,18 +137,21 @@ class Sampler:
 
     def _joining(self, sequences: list[Continuation]) -> list[Joining]:
         """Returns the sequences that lack only their last token, but aren't running yet."""
-        restored = []
+        joining = []
         starting: dict[int, list[int]] = {}
         for sequence in sequences:
             if len(sequence.tokens) > 1:
                 continue
             if sequence.id in self.restoring:
-                restored.append(Joining([sequence.id], self.restoring.pop(sequence.id), 0))
+                joining.append(Joining([sequence.id], self.restoring.pop(sequence.id), 0))
             elif sequence.id not in self.texts:
                 starting.setdefault(sequence.prompt, []).append(sequence.id)
-        return restored + [
-            Joining(ids, self.prompts[one].batch, self.prompts[one].row) for one, ids in starting.items()
-        ]
+
+        for one, ids in starting.items():
+            prompt = self.prompts[one]
+            if prompt.batch is not None:
+                joining.append(Joining(ids, prompt.batch, prompt.row))
+        return joining
 
     def _decode(
         self, engine: int, tokens: dict[int, int], joining: list[Joining]

@@ -13,7 +13,7 @@ import transformers
 from transformers.cache_utils import Cache, DynamicLayer
 
 from .loading import text_decoder
-from .policy import Policy
+from .policy import Policy, masked_score
 
 # The rows have no common length, so the cache states one that is plainly wrong. The logits of a model that computes
 # anything from it then differ even for the short texts of the probe.
@@ -55,7 +55,7 @@ def additive_mask(
     key_positions = query_positions - (query_positions - torch.arange(kv_length, device=device)) % kv_length
 
     visible = (key_positions >= 0) & mask_function(rows, torch.zeros_like(rows), query_positions, key_positions)
-    return torch.zeros_like(visible, dtype=dtype).masked_fill(~visible, torch.finfo(dtype).min)[:, None, None]
+    return torch.zeros_like(visible, dtype=dtype).masked_fill(~visible, masked_score(dtype))[:, None, None]
 
 
 def grouped(values: torch.Tensor, kv_heads: int) -> torch.Tensor:

@@ -5,9 +5,10 @@ from dataclasses import dataclass
 
 import torch
 
+from . import fp16
 from .adapters import Adapter
 from .distribution import Distribution, unpack_masks
-from .policy import Policy
+from .policy import Policy, masked_score
 
 # A chunk of logits has at most this many values.
 MAX_LOGITS = 1 << 24
@@ -49,7 +50,7 @@ def packed_hidden(policy: Policy, rows: Rows) -> torch.Tensor:
             visible[segment.start : segment.start + segment.length, start : start + length] = True
     dtype = policy.model.dtype
     mask = torch.zeros(count, count, dtype=dtype, device=policy.device)
-    mask.masked_fill_(~visible.tril().to(policy.device), torch.finfo(dtype).min)
+    mask.masked_fill_(~visible.tril().to(policy.device), masked_score(dtype))
     return policy.run(policy.tensor([rows.tokens]), policy.tensor([rows.positions]), mask[None, None]).hidden[0]
 
 
@@ -149,47 +150,67 @@ class Targets:
     distribution: Distribution
 
 
+@dataclass
+class PassInputs:
+    """All that is needed to compute a pass again, with the same dropout."""
+
+    rows: Rows
+    adapter: Adapter | None
+    dropout: float
+    seed: int
+    # This is None if there will be no backward pass.
+    saved_layers: int | None
+    targets: Targets | None = None
+
+
 class Pass:
-    """A forward pass, with what its backward pass needs. `saved_layers` is None if there will be none."""
+    """A forward pass, with what its backward pass needs."""
 
-    def __init__(
-        self,
-        policy: Policy,
-        rows: Rows,
-        adapter: Adapter | None,
-        dropout: float,
-        saved_layers: int | None,
-        max_packed: int,
-    ) -> None:
-        self.policy, self.adapter, self.dropout = policy, adapter, dropout
-        self.targets: Targets | None = None
-        is_packed = len(rows.tokens) <= max_packed and is_packing_cheaper(policy, rows)
+    def __init__(self, policy: Policy, inputs: PassInputs, max_packed: int) -> None:
+        self.policy, self.inputs = policy, inputs
+        self.is_packed = len(inputs.rows.tokens) <= max_packed and is_packing_cheaper(policy, inputs.rows)
+        self.hidden = self._forward()
 
+    def _forward(self) -> torch.Tensor:
+        policy, inputs, rows = self.policy, self.inputs, self.inputs.rows
         layers = len(policy.layers)
-        if saved_layers is not None:
+        if inputs.saved_layers is not None:
             # Fewer layers are kept if each takes more memory than planned.
             planned = Work.planned(rows)
-            work = Work.packed(rows) if is_packed else Work.padded(rows)
+            work = Work.packed(rows) if self.is_packed else Work.padded(rows)
             growth = max(work.tokens / planned.tokens, work.pairs / planned.pairs if policy.score_bytes else 1)
-            layers = round(saved_layers / growth)
+            layers = round(inputs.saved_layers / growth)
 
-        policy.adapters.activate(adapter, dropout)
-        with torch.set_grad_enabled(saved_layers is not None), policy.checkpointing(layers):
-            self.hidden = packed_hidden(policy, rows) if is_packed else padded_hidden(policy, rows)
+        if inputs.dropout:
+            torch.manual_seed(inputs.seed)
+        policy.adapters.activate(inputs.adapter, inputs.dropout)
+        with torch.set_grad_enabled(inputs.saved_layers is not None), policy.checkpointing(layers):
+            hidden = packed_hidden(policy, rows) if self.is_packed else padded_hidden(policy, rows)
+        policy.check_overflow(hidden)
+        return hidden
 
     def _chunks(self, targets: Targets) -> Iterator[slice]:
         size = max(1, MAX_LOGITS // self.policy.head.weight.shape[0])
         return (slice(first, first + size) for first in range(0, len(targets.rows), size))
 
-    def _log_probs(self, targets: Targets, chunk: slice, hidden: torch.Tensor) -> torch.Tensor:
+    def _logits(self, hidden: torch.Tensor) -> torch.Tensor:
         logits = self.policy.logits(hidden)
+        self.policy.check_overflow(logits)
+        return logits
+
+    def _log_probs(self, targets: Targets, chunk: slice, hidden: torch.Tensor) -> torch.Tensor:
+        logits = self._logits(hidden)
         allowed = None if targets.masks is None else unpack_masks(targets.masks[chunk], logits.shape[1])
         return targets.distribution.log_probs(logits, allowed, targets.tokens[chunk])
 
     @torch.no_grad()
+    def logits(self, first: int, count: int) -> torch.Tensor:
+        return self._logits(self.hidden[first : first + count])
+
+    @torch.no_grad()
     def score(self, targets: Targets) -> torch.Tensor:
         """Returns the log-prob of each target and the entropy at its row, [targets, 2]."""
-        self.targets = targets
+        self.inputs.targets = targets
         scores = torch.empty(len(targets.rows), 2, device=self.policy.device)
         for chunk in self._chunks(targets):
             log_probs = self._log_probs(targets, chunk, self.hidden.index_select(0, targets.rows[chunk]))
@@ -198,19 +219,51 @@ class Pass:
         return scores
 
     def backward(self, logprob_grads: torch.Tensor) -> torch.Tensor:
-        """Returns the gradient of the adapter's parameters as one vector. The logits are recomputed in chunks."""
-        assert self.adapter is not None and self.targets is not None
+        """Returns the gradient of the adapter's parameters as one vector."""
+        targets = self.inputs.targets
+        assert targets is not None
         # Checkpointed layers are recomputed, and sampling may have used another adapter in the meantime.
-        self.policy.adapters.activate(self.adapter, self.dropout)
+        self.policy.adapters.activate(self.inputs.adapter, self.inputs.dropout)
+        # A loss that isn't finite is no overflow of the model. The trainer skips its update, as in any type.
+        if self.policy.is_fp16 and fp16.is_finite(logprob_grads):
+            return self._scaled_backward(targets, logprob_grads)
+        return self._adapter_grads(self._hidden_grads(targets, logprob_grads))
+
+    def _scaled_backward(self, targets: Targets, logprob_grads: torch.Tensor) -> torch.Tensor:
+        """Scales the gradients of the head and of the decoder separately, whatever the size of the loss."""
+        # The gradients of the logits are divided by the temperature.
+        temperature = min(targets.distribution.temperature or 1.0, 1.0)
+        head_scale = fp16.HEAD_SCALE * temperature / fp16.magnitude(logprob_grads)
+        hidden_grads = self._hidden_grads(targets, logprob_grads * head_scale)
+        self.policy.check_overflow(hidden_grads)
+
+        loss_scale = self.policy.loss_scale
+        while True:
+            scale = loss_scale.value / fp16.magnitude(hidden_grads)
+            grads = self._adapter_grads(hidden_grads * scale)
+            if fp16.is_finite(grads):
+                loss_scale.count_finite_pass()
+                return grads.div_(scale).div_(head_scale)
+
+            loss_scale.back_off()
+            # The backward pass has freed the activations. Retaining them would cost memory in every pass.
+            self.hidden = self._forward()
+
+    def _hidden_grads(self, targets: Targets, logprob_grads: torch.Tensor) -> torch.Tensor:
+        """Returns the gradient of the head's input in f32. The logits are recomputed in chunks."""
         hidden_grads = torch.zeros_like(self.hidden, dtype=torch.float32)
-        for chunk in self._chunks(self.targets):
-            rows = self.targets.rows[chunk]
+        for chunk in self._chunks(targets):
+            rows = targets.rows[chunk]
             hidden = self.hidden.detach().index_select(0, rows).requires_grad_()
-            chosen = self._log_probs(self.targets, chunk, hidden).gather(1, self.targets.tokens[chunk, None])[:, 0]
+            chosen = self._log_probs(targets, chunk, hidden).gather(1, targets.tokens[chunk, None])[:, 0]
             [grads] = torch.autograd.grad(chosen, hidden, logprob_grads[chunk])
             hidden_grads.index_add_(0, rows, grads.float())
+        return hidden_grads
+
+    def _adapter_grads(self, hidden_grads: torch.Tensor) -> torch.Tensor:
+        assert self.inputs.adapter is not None
         # An expert that no token was routed to has a gradient of zero.
         all_grads = torch.autograd.grad(
-            self.hidden, self.adapter.parameters, hidden_grads.to(self.hidden.dtype), materialize_grads=True
+            self.hidden, self.inputs.adapter.parameters, hidden_grads.to(self.hidden.dtype), materialize_grads=True
         )
         return torch.cat([one.reshape(-1) for one in all_grads])
