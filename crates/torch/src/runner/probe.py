@@ -27,9 +27,10 @@ TEXTS = [[5, 9, 12, 7, 14, 6, 11], [5, 9, 13, 8, 10, 15]]
 # The texts share their first two tokens.
 ROWS = Rows(TEXTS[0] + TEXTS[1][2:], [*range(7), *range(2, 6)], [Segment(0, 7, []), Segment(7, 4, [[0, 2]])])
 # The largest error of the logits that rounding explains, relative to their spread.
-TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.08, torch.float16: 0.02}
-# A model whose logits in fp16 are further than this from those in f32 has lost a value to the range of fp16.
-MAX_FP16_ERROR = 0.25
+TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.08, torch.float16: 0.08}
+# If most rows of logits in fp16 are further than this from those in f32, a value has left the range of fp16.
+# Rounding alone moves those of SmolLM2-360M by 0.1.
+MAX_FP16_ERROR = 0.5
 HALF_TYPES = (torch.bfloat16, torch.float16)
 # What the user loses without each way to decode, by its value in `Batching`.
 WITHOUT_BATCHING = {
@@ -75,12 +76,12 @@ def plain_logits(policy: Policy) -> list[torch.Tensor]:
     return [policy.model(input_ids=policy.tensor([text])).logits[0].float() for text in TEXTS]
 
 
-def relative_error(found: torch.Tensor, expected: torch.Tensor) -> float:
-    """Returns the largest error of a row of logits, relative to its spread."""
+def relative_errors(found: torch.Tensor, expected: torch.Tensor) -> torch.Tensor:
+    """Returns the error of each row of logits, relative to its spread."""
     found, expected = found.float(), expected.float()
     spread = (expected - expected.mean(-1, keepdim=True)).norm(dim=-1)
     error = (found - expected).norm(dim=-1)
-    return float(torch.where(error == 0, 0.0, error / spread).max())
+    return torch.where(error == 0, 0.0, error / spread)
 
 
 class Reference:
@@ -107,7 +108,7 @@ class Reference:
 
     def difference(self, found: torch.Tensor, expected: torch.Tensor) -> str | None:
         """Describes a difference that rounding doesn't explain."""
-        error = relative_error(found, expected)
+        error = float(relative_errors(found, expected).max())
         if error <= TOLERANCES[self.dtype]:
             return None
         name = "f32" if self.dtype is torch.float32 else "16 bits, which may be mere rounding"
@@ -133,8 +134,10 @@ class Reference:
 
 def check_fp16_range(policy: Policy, reference: Reference) -> None:
     """An overflow can leave the logits finite. For example, a norm that squares in fp16 then returns zeros."""
-    error = relative_error(torch.cat(plain_logits(policy)), torch.cat(reference.logits))
-    if not error <= MAX_FP16_ERROR:
+    logits = torch.cat(plain_logits(policy))
+    policy.check_overflow(logits)
+    # A healthy model can amplify rounding in single rows as much.
+    if float(relative_errors(logits, torch.cat(reference.logits)).median()) > MAX_FP16_ERROR:
         raise fp16.Overflow
 
 
