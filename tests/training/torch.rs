@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tina_model::gpu_plan::CONTEXT;
 use tina_proto::v1::Phase;
 
-use crate::fixtures::{Bench, ENDLESS, signal, tina};
+use crate::fixtures::{Bench, ENDLESS, Up, signal, tina};
 
 const ON_TORCH: [&str; 2] = ["--device", "torch:cpu"];
 const IN_F16: &str = "--set=model.dtype=f16";
@@ -387,15 +387,34 @@ fn the_doctor_tests_pytorch_and_a_missing_device_is_named() {
     );
 }
 
-/// A `TINA_PYTHON` whose CPU reports the memory of a GPU. A training pass fails there while a KV
-/// cache exists, and always before the first preemption.
-const SMALL_GPU: &str = r#"#!/usr/bin/env python3
+/// A `TINA_PYTHON` that runs the code in `RUNNER_PATCH` before the runner serves its first call.
+const PATCHING_PYTHON: &str = r#"#!/usr/bin/env python3
 import os, sys
-PATCH = """
+patch = os.environ["RUNNER_PATCH"]
+arguments = [text.replace("package.main.serve(", patch + "package.main.serve(") for text in sys.argv[1:]]
+os.execvp(os.environ["REAL_PYTHON"], [os.environ["REAL_PYTHON"], *arguments])
+"#;
+
+fn up_with_patch(bench: &Bench, name: &str, options: &[&str], patch: &str) -> Up {
+    let python = bench.path("python");
+    fs::write(&python, PATCHING_PYTHON).unwrap();
+    fs::set_permissions(&python, fs::Permissions::from_mode(0o755)).unwrap();
+    let real_python = env::var("TINA_PYTHON").unwrap_or("python3".to_owned());
+    let environment = [
+        ("TINA_PYTHON", python.to_str().unwrap()),
+        ("REAL_PYTHON", &real_python),
+        ("RUNNER_PATCH", patch),
+    ];
+    bench.up_with(name, options, &environment)
+}
+
+/// The CPU reports the memory of a GPU. A training pass fails there while a KV cache exists, and
+/// always before the first preemption.
+const SMALL_GPU: &str = r#"
 class SmallGpu(package.calls.Calls):
     has_preempted = False
     def memory(self):
-        return {"free": int(os.environ["GPU_BYTES"]), "total": int(os.environ["GPU_BYTES"])}
+        return {"free": GPU_BYTES, "total": GPU_BYTES}
     def preempt_sequences(self):
         self.has_preempted = True
         super().preempt_sequences()
@@ -404,9 +423,6 @@ class SmallGpu(package.calls.Calls):
             raise MemoryError()
         super().forward(**arguments)
 package.main.Calls = SmallGpu
-"""
-arguments = [text.replace("package.main.serve(", PATCH + "package.main.serve(") for text in sys.argv[1:]]
-os.execvp(os.environ["REAL_PYTHON"], [os.environ["REAL_PYTHON"], *arguments])
 "#;
 
 #[test]
@@ -415,15 +431,7 @@ fn a_pipelined_worker_leaves_room_for_the_learner_and_is_preempted_if_that_is_no
     // Training on one sequence of the tiny model takes more than two thirds of this.
     const ROOM: usize = 2_000_000;
     let bench = Bench::new();
-    let python = bench.path("python");
-    fs::write(&python, SMALL_GPU).unwrap();
-    fs::set_permissions(&python, fs::Permissions::from_mode(0o755)).unwrap();
-    let real_python = env::var("TINA_PYTHON").unwrap_or("python3".to_owned());
-    let environment = [
-        ("TINA_PYTHON", python.to_str().unwrap()),
-        ("REAL_PYTHON", &real_python),
-        ("GPU_BYTES", &(CONTEXT + ROOM).to_string()),
-    ];
+    let patch = SMALL_GPU.replace("GPU_BYTES", &(CONTEXT + ROOM).to_string());
     let options = [
         "--device=torch:cpu",
         "--set=algorithm.max_staleness=2",
@@ -434,7 +442,7 @@ fn a_pipelined_worker_leaves_room_for_the_learner_and_is_preempted_if_that_is_no
         "--set=eval.problems=0",
     ];
 
-    let mut up = bench.up_with("small", &options, &environment);
+    let mut up = up_with_patch(&bench, "small", &options, &patch);
     up.wait_for_step(3);
     let status = up.wait_for("a heartbeat", |status| {
         status
@@ -446,4 +454,55 @@ fn a_pipelined_worker_leaves_room_for_the_learner_and_is_preempted_if_that_is_no
     assert!((ROOM / 20..ROOM / 3).contains(&limit), "{limit}");
     let log = fs::read_to_string(bench.path("runs/small/logs/learner.log")).unwrap();
     assert!(log.contains("retrying without the KV cache"), "{log}");
+}
+
+/// The CPU reports the memory of a GPU, of which the model in f32 leaves little.
+const FULL_IN_F32: &str = r#"
+class FullInF32(package.calls.Calls):
+    def memory(self):
+        return {"free": 10**9 if self.policy.is_fp16 else 10**5, "total": 2 * 10**9}
+package.main.Calls = FullInF32
+"#;
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn the_kv_cache_stops_growing_when_a_fallback_to_f32_has_taken_its_memory() {
+    let bench = Bench::new();
+    overflow_on_a_sampled_token(&bench);
+    let options = [
+        "--device=torch:cpu",
+        IN_F16,
+        "--set=algorithm.prompts_per_step=2",
+        "--set=sampling.max_tokens=128",
+        "--set=eval.problems=0",
+    ];
+    let options = [&options[..], &ENDLESS].concat();
+    let mut run = up_with_patch(&bench, "full", &options, FULL_IN_F32);
+
+    run.wait_for_step(1);
+    run.wait_for("a lower limit", |status| {
+        let mut limits = status.workers.iter().map(|worker| worker.kv_limit_bytes);
+        limits.any(|limit| (1..10_000_000).contains(&limit))
+    });
+}
+
+const NO_ROOM_FOR_F32: &str = r#"
+load_model = package.loading.load_model
+def load_only_in_f16(folder, device, dtype):
+    if dtype == "f32":
+        raise MemoryError()
+    return load_model(folder, device, dtype)
+package.loading.load_model = load_only_in_f16
+"#;
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn a_model_that_overflows_in_f16_and_doesnt_fit_in_f32_ends_the_run_with_a_remedy() {
+    let bench = Bench::new();
+    overflow_on_a_sampled_token(&bench);
+    let options = [&ON_TORCH[..], &[IN_F16], &ENDLESS].concat();
+    let ended = up_with_patch(&bench, "large", &options, NO_ROOM_FOR_F32).finish();
+    let remedy = "too little memory for it in f32. Use another model";
+    assert!(ended.stderr.contains(remedy), "{}", ended.stderr);
+    assert!(bench.steps("large").is_empty());
 }
