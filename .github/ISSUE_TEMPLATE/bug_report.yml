@@ -19,7 +19,7 @@ body:
     id: doctor
     attributes:
       label: Output of `tina doctor`
-      description: It contains no tokens, host names or paths. If the bug involves a GPU, run `tina doctor --model SOURCE` with your model.
+      description: It contains no tokens, host names or paths. If the bug involves a GPU, run `tina doctor --full --model SOURCE` with your model.
       render: text
     validations:
       required: true

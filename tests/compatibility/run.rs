@@ -124,6 +124,17 @@ fn check_without_run(mut commands: Commands<'_>) {
     checked["config"].as_object_mut().unwrap().clear();
     commands.interface.add_fields("tina check --json", &checked);
 
+    let small = "--model=model --set=sampling.max_tokens=8 --set=learner.lr=2e-2";
+    let doctor = tina()
+        .current_dir(bench.path("."))
+        .args(["doctor", "--full", "--json", "--device=cpu"])
+        .args(small.split(' '))
+        .envs([("HF_HUB_OFFLINE", "1"), ("TINA_PYTHON", "no-python")])
+        .output();
+    let report: Value = serde_json::from_slice(&doctor.unwrap().stdout).unwrap();
+    let interface = &mut commands.interface;
+    interface.add_fields("tina doctor --full --json", &report);
+
     commands.add("logprobs", &["--model", "model"], TEXTS);
     commands.add("verify", &[], ANSWERS);
     let missing = finish(bench, &["up", "none.toml"], "").0;

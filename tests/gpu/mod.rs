@@ -1,5 +1,6 @@
 //! Runs and commands on emulated GPUs.
 
+mod doctor;
 mod documented_commands;
 mod fallback_to_torch;
 mod forecast;

@@ -15,11 +15,11 @@ use tina_model::{
 use tina_net::gpu_link::{INTERFACE_VARIABLE, NcclTransport};
 use tokio::process::Command;
 
-use super::{Args, Finding, Status, without_paths};
+use super::{Args, Finding, Status};
 use crate::Failure;
 
 /// The time limit of one GPU's checks. It includes compiling the kernels from PTX.
-const TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
 /// The size of the transfer between two GPUs, which is that of a small adapter.
 const TRANSFER_BYTES: usize = 16 << 20;
 /// The number of lines that the report quotes from the error output of a check that has crashed.
@@ -43,24 +43,42 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
             return Ok(vec![Finding::new("GPUs", Status::Warning, detail)]);
         }
     };
-    let mut findings = Vec::new();
+    let mut findings = Vec::from_iter(driver());
     for ordinal in 0..count {
-        let device = format!("cuda:{ordinal}");
-        let mut options = vec!["--device", &device, "--dtype", args.dtype.as_str()];
-        if let Some(model) = &args.model {
-            options.extend(["--model", model]);
-        }
-        findings.extend(in_own_process(&device, &options).await?);
+        findings.extend(check_in_own_process(DeviceName::Cuda(ordinal as u16), args).await?);
     }
     if count >= 2 {
-        findings.extend(in_own_process("transfer", &["--transfer-to", "cuda:1"]).await?);
+        findings.extend(in_own_process("transfer", &["--transfer-to", "cuda:1"], TIMEOUT).await?);
     }
     Ok(findings)
 }
 
+/// The driver's API tells only its CUDA version, whereas bugs are known by its release.
+fn driver() -> Option<Finding> {
+    let text = std::fs::read_to_string("/sys/module/nvidia/version").ok()?;
+    Some(Finding::new("NVIDIA driver", Status::Ok, text.trim()))
+}
+
+/// Runs the self-test of one device.
+pub(super) async fn check_in_own_process(
+    device: DeviceName,
+    args: &Args,
+) -> Result<Vec<Finding>, Failure> {
+    let device = device.to_string();
+    let mut options = vec!["--device", &device, "--dtype", args.dtype.as_str()];
+    if let Some(model) = &args.model {
+        options.extend(["--model", model]);
+    }
+    in_own_process(&device, &options, TIMEOUT).await
+}
+
 /// Runs `tina doctor` with `options`, and returns its findings. If it gives none, that is the
 /// finding, under `name`.
-pub(super) async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<Finding>, Failure> {
+pub(super) async fn in_own_process(
+    name: &str,
+    options: &[&str],
+    limit: Duration,
+) -> Result<Vec<Finding>, Failure> {
     #[derive(Deserialize)]
     struct Report {
         checks: Vec<Finding>,
@@ -72,8 +90,8 @@ pub(super) async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<F
         .kill_on_drop(true);
     // NCCL would otherwise listen on an interface that other machines can reach.
     command.env(INTERFACE_VARIABLE, "lo");
-    let detail = match tokio::time::timeout(TIMEOUT, command.output()).await {
-        Err(_) => format!("the check didn't end within {} s", TIMEOUT.as_secs()),
+    let detail = match tokio::time::timeout(limit, command.output()).await {
+        Err(_) => format!("the check didn't end within {} s", limit.as_secs()),
         Ok(output) => {
             let output = output?;
             let stdout = String::from_utf8_lossy(&output.stdout);
@@ -87,11 +105,7 @@ pub(super) async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<F
                     let errors = String::from_utf8_lossy(&output.stderr);
                     let lines: Vec<&str> = errors.lines().collect();
                     let last = lines[lines.len().saturating_sub(QUOTED_LINES)..].join(" ");
-                    format!(
-                        "the check crashed ({}). {}",
-                        output.status,
-                        without_paths(&last)
-                    )
+                    format!("the check crashed ({}). {last}", output.status)
                 }
             }
         }
@@ -163,11 +177,11 @@ fn fallback(device: DeviceName, models: &[ModelConfig], args: &Args) -> Option<F
             (finding, fallback.reason)
         }
         Err(error) => {
-            let detail = without_paths(&error.to_string());
+            let detail = error.to_string();
             (Finding::new(name, Status::Failed, detail), error.reason)
         }
     };
-    finding.fallback_reason = Some(without_paths(&reason.to_string()));
+    finding.fallback_reason = Some(reason.to_string());
     Some(finding)
 }
 

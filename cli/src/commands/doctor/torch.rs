@@ -5,43 +5,54 @@ use tina_base::device::{DeviceName, Hardware};
 use tina_model::torch_self_test;
 use tina_torch::Process;
 
-use super::{Args, Finding, Status, gpus::in_own_process, model_support, without_paths};
+use super::{
+    Args, Finding, Status,
+    gpus::{TIMEOUT, in_own_process},
+    model_support,
+};
 use crate::Failure;
 
 const NAME: &str = "PyTorch";
 
-/// Tests each device that PyTorch finds.
-pub(super) async fn check_all() -> Result<Vec<Finding>, Failure> {
+/// Tests each device that PyTorch finds, and also returns them.
+pub(super) async fn check_all() -> Result<(Vec<Finding>, Vec<DeviceName>), Failure> {
+    let (finding, devices) = list_devices();
+    let mut findings = vec![finding];
+    for device in &devices {
+        let device = device.to_string();
+        findings.extend(in_own_process(&device, &["--device", &device], TIMEOUT).await?);
+    }
+    Ok((findings, devices))
+}
+
+/// Reports the packages' versions, and returns the devices that PyTorch finds.
+pub(super) fn list_devices() -> (Finding, Vec<DeviceName>) {
     let versions = match tina_torch::installed() {
         Ok(versions) => versions,
         Err(error) => {
-            let detail = format!("{error}. Only the devices torch:… need it");
-            return Ok(vec![Finding::new(NAME, Status::Warning, detail)]);
+            let detail = format!(
+                "{error}. Only the devices torch:… need it, and cards or models that Tina's own kernels don't support"
+            );
+            return (Finding::new(NAME, Status::Warning, detail), Vec::new());
         }
     };
     let listed =
         Process::start().and_then(|process| process.call("list_devices", &json!({}), &[])?.parse());
-    let devices: Vec<(String, String)> = match listed {
-        Ok(devices) => devices,
+    let found: Vec<(String, String)> = match listed {
+        Ok(found) => found,
         Err(error) => {
-            return Ok(vec![Finding::new(
-                NAME,
-                Status::Failed,
-                without_paths(&error.to_string()),
-            )]);
+            let finding = Finding::new(NAME, Status::Failed, error.to_string());
+            return (finding, Vec::new());
         }
     };
-    let names: Vec<&str> = devices.iter().map(|(_, name)| name.as_str()).collect();
-    let mut findings = vec![Finding::new(
-        NAME,
-        Status::Ok,
-        format!("{versions}; finds {}", names.join(", ")),
-    )];
-    for (hardware, _) in &devices {
-        let device = format!("torch:{hardware}");
-        findings.extend(in_own_process(&device, &["--device", &device]).await?);
-    }
-    Ok(findings)
+
+    let names: Vec<&str> = found.iter().map(|(_, name)| name.as_str()).collect();
+    let detail = format!("{versions}; finds {}", names.join(", "));
+    let devices = found
+        .iter()
+        .map(|(hardware, _)| format!("torch:{hardware}"));
+    let devices = devices.filter_map(|name| name.parse().ok()).collect();
+    (Finding::new(NAME, Status::Ok, detail), devices)
 }
 
 pub(super) fn check_one(hardware: Hardware, args: &Args) -> Vec<Finding> {
@@ -55,7 +66,7 @@ pub(super) fn check_one(hardware: Hardware, args: &Args) -> Vec<Finding> {
             );
             Finding::new(name, Status::Ok, detail)
         }
-        Err(error) => Finding::new(name, Status::Failed, without_paths(&error.to_string())),
+        Err(error) => Finding::new(name, Status::Failed, error.to_string()),
     }];
     if args.model.is_some() {
         findings.push(model_support(device, args));

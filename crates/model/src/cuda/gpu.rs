@@ -154,7 +154,7 @@ impl Gpu {
     }
 
     /// Whether a driver of any version shows this GPU.
-    pub(crate) fn is_present(ordinal: usize) -> bool {
+    pub fn is_present(ordinal: usize) -> bool {
         // SAFETY: this only tries to load libcuda, whose initializers have no preconditions.
         let has_driver = unsafe { sys::is_culib_present() };
         has_driver && CudaContext::device_count().is_ok_and(|count| ordinal < count as usize)
