@@ -7,4 +7,5 @@ mod forecast;
 mod memory;
 mod real_model;
 mod self_test;
+mod skypilot;
 mod training;

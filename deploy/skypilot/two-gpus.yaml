@@ -1,0 +1,50 @@
+# Rents a spot machine with two GPUs, tests them with `tina doctor --full`, and trains deploy/two-gpus.toml on them.
+# The run is saved in a bucket, so SkyPilot can replace a machine that is preempted, and training continues there.
+#
+# In a checkout, with a wheel for Linux in dist/ and the dataset in problems.jsonl:
+#
+#     sky jobs launch deploy/skypilot/two-gpus.yaml --env STORE=s3://my-bucket/runs \
+#         --secret AWS_ACCESS_KEY_ID --secret AWS_SECRET_ACCESS_KEY
+#
+# This task has not run on a real cloud. docs/clusters.md explains it.
+
+name: tina-two-gpus
+
+resources:
+  accelerators: L40S:2
+  use_spot: true
+  disk_size: 100
+
+# SkyPilot leaves out what .gitignore lists, and so the wheel needs a mount of its own.
+workdir: .
+file_mounts:
+  ~/wheels: dist
+
+envs:
+  # The value of run.store. Its bucket must exist.
+  STORE: null
+  AWS_REGION: us-east-1
+  CONFIG: deploy/two-gpus.toml
+  # Further options of `tina up`, separated by spaces.
+  OPTIONS: --set data.source=problems.jsonl
+  # Further options of `tina doctor --full`, such as `--model SOURCE`.
+  DOCTOR_OPTIONS: ""
+  # Cards or models that need PyTorch, such as T4s, need "cuda,torch".
+  EXTRAS: cuda
+
+secrets:
+  AWS_ACCESS_KEY_ID: null
+  AWS_SECRET_ACCESS_KEY: null
+
+setup: |
+  set -eu
+  wheel=$(ls -t ~/wheels/tina_rl-*linux*_"$(uname -m)".whl | head -n 1)
+  python3 -m venv ~/tina
+  ~/tina/bin/pip install --quiet "${wheel:?dist/ has no wheel for this machine}[$EXTRAS]"
+
+# SkyPilot repeats this on each replacement, whose cards are new too. If they fail the test, the job ends.
+run: |
+  set -euf
+  export PATH=~/tina/bin:$PATH
+  tina doctor --full $DOCTOR_OPTIONS
+  exec tina up "$CONFIG" --resume-or-start --set "run.store=$STORE" $OPTIONS
