@@ -2,6 +2,12 @@
 //!
 //! `TINA_GPU_EMULATOR_SPOIL=KERNEL:DEFECT[:SCOPE]` selects the defect, for example `rms_norm:sign`. It
 //! strikes only some of the instructions that it could, so most of the kernel's output stays right.
+//!
+//! | Scope | The defect strikes |
+//! |---|---|
+//! | `machine-code`, `graph` | only precompiled kernels, or only in the replay of a CUDA graph |
+//! | `wide` | only matmuls whose result is wider than any in the self-test's small model |
+//! | `from=N` | only from a launch's thread block N on, or from row N of a matmul's result on |
 
 use std::sync::LazyLock;
 
@@ -43,6 +49,7 @@ struct Setting {
     kernel: String,
     defect: Defect,
     only: Origin,
+    first: usize,
 }
 
 fn parse(text: &str) -> Option<Setting> {
@@ -56,31 +63,41 @@ fn parse(text: &str) -> Option<Setting> {
         _ => return None,
     };
     let mut only = Origin::default();
+    let mut first = 0;
     match parts.next() {
         None => {}
         Some("machine-code") => only.machine_code = true,
         Some("graph") => only.graph = true,
         Some("wide") => only.wide = true,
-        Some(_) => return None,
+        Some(scope) => first = scope.strip_prefix("from=")?.parse().ok()?,
     }
     Some(Setting {
         kernel,
         defect,
         only,
+        first,
     })
+}
+
+static SETTING: LazyLock<Option<Setting>> = LazyLock::new(|| {
+    let text = std::env::var("TINA_GPU_EMULATOR_SPOIL").ok()?;
+    let setting = parse(&text);
+    assert!(
+        setting.is_some(),
+        "TINA_GPU_EMULATOR_SPOIL={text} is invalid"
+    );
+    setting
+});
+
+/// Whether a defect can strike this thread block of a launch, or this row of a matmul's result.
+pub(crate) fn reaches(index: usize) -> bool {
+    SETTING
+        .as_ref()
+        .is_none_or(|setting| index >= setting.first)
 }
 
 /// Returns the defect that the environment selects for this launch of a kernel, if any.
 pub(crate) fn defect_of(kernel: &str, origin: Origin) -> Option<Defect> {
-    static SETTING: LazyLock<Option<Setting>> = LazyLock::new(|| {
-        let text = std::env::var("TINA_GPU_EMULATOR_SPOIL").ok()?;
-        let setting = parse(&text);
-        assert!(
-            setting.is_some(),
-            "TINA_GPU_EMULATOR_SPOIL={text} is invalid"
-        );
-        setting
-    });
     let setting = SETTING.as_ref()?;
     let in_scope = (origin.machine_code || !setting.only.machine_code)
         && (origin.graph || !setting.only.graph)
