@@ -13,7 +13,7 @@ use tina_net::{
 use tina_trainer::{OptimizerStateError, TrainError};
 use tokio::task::JoinError;
 
-use crate::checkpoint::CheckpointError;
+use crate::{checkpoint::CheckpointError, sampler_check::WrongSampler};
 
 impl From<TrainError> for LearnerError {
     fn from(error: TrainError) -> Self {
@@ -74,6 +74,8 @@ pub enum LearnerError {
          steps in a row; lower learner.lr, or set learner.max_grad_norm if it is 0"
     )]
     Diverged { step: u64, norm: f64, skipped: u32 },
+    #[error(transparent)]
+    WrongSampler(WrongSampler),
     #[error("teacher.url: {0}")]
     TeacherServer(#[from] ServerError),
     #[error("{0}")]

@@ -31,6 +31,7 @@ pub mod ranks;
 mod reference;
 mod replay;
 mod run;
+mod sampler_check;
 pub mod schedule;
 mod seed;
 mod self_imitation;

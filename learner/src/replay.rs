@@ -85,6 +85,8 @@ fn with_recorded_settings(current: &LearnerModel, settings: RecordedSettings) ->
     };
     let mut recorded = TrainSettings::new(settings.config, probe);
     recorded.memory = own.memory;
+    // The step is part of the run already, and other hardware may have sampled it.
+    recorded.learner.max_logprob_mismatch = 0.0;
 
     let mut model = current.clone();
     if recorded.teacher.is_none() {

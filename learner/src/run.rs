@@ -20,6 +20,7 @@ use crate::{
     host,
     model::LearnerModel,
     reference::ReferenceAdapter,
+    sampler_check::SamplerCheck,
     seed,
 };
 
@@ -42,6 +43,7 @@ pub struct LearnerRun {
     /// The current policy's log-probs for the probe, a short fixed sequence that verifies weight
     /// sync. They start at its second token.
     pub(crate) probe_logprobs: Vec<f32>,
+    pub(crate) sampler_check: SamplerCheck,
     pub(crate) checkpoints: CheckpointStore,
     /// Why the run was opened at an earlier step than that of its newest checkpoint, if it was.
     fallback: String,
@@ -202,6 +204,7 @@ impl LearnerRun {
             result: None,
             skipped: 0,
             probe_logprobs: Vec::new(),
+            sampler_check: SamplerCheck::default(),
             checkpoints,
             fallback: String::new(),
             saved: None,

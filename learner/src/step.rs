@@ -30,6 +30,7 @@ use crate::{
     },
     reference,
     run::LearnerRun,
+    sampler_check::SampledStep,
     seed,
     self_imitation::imitated_sequences,
     temperature,
@@ -101,6 +102,9 @@ impl LearnerRun {
             advantages: outcome.advantages,
         };
 
+        let max_staleness = self.model.settings.train.algorithm.max_staleness;
+        self.sampler_check
+            .remember(before.adapter(), max_staleness)?;
         self.version = version;
         self.probe_logprobs = probe_logprobs;
         self.share_adapter();
@@ -159,6 +163,7 @@ impl LearnerRun {
             ..train.loss
         };
         let mut trained = without_forced_tokens(batch, &self.trainer)?;
+        let sampled = SampledStep::new(&trained, before.adapter());
         let mut metrics = StepMetrics::default();
         if let Some(value) = train.algorithm.logprob_temperature {
             let cost = temperature::rescore(trained.to_mut(), &self.trainer, value)?;
@@ -211,6 +216,7 @@ impl LearnerRun {
         let untrained = self.forward_untrained(&trained, &sequences)?;
         let start_logprobs =
             self.optimize(&mut sequences, &imitated, &loss, before, &mut metrics)?;
+        self.check_sampler(&sampled, &start_logprobs)?;
         if let Some(subsample) = subsample
             && !metrics.skipped
         {
@@ -226,6 +232,26 @@ impl LearnerRun {
             logprob_mismatch,
             advantages: advantages.concat(),
         })
+    }
+
+    /// Fails if the workers' log-probs show that they haven't sampled from the policy.
+    fn check_sampler(
+        &mut self,
+        sampled: &SampledStep,
+        start_logprobs: &[Arc<[f32]>],
+    ) -> Result<(), LearnerError> {
+        let train = &self.model.settings.train;
+        let limit = train.learner.max_logprob_mismatch;
+        if limit == 0.0 {
+            return Ok(());
+        }
+        // Log-probs at another temperature can't be compared with the sampler's.
+        let computed = match train.algorithm.logprob_temperature {
+            Some(_) => &[],
+            None => start_logprobs,
+        };
+        self.sampler_check
+            .check(&self.trainer, sampled, computed, limit)
     }
 
     /// Runs the policy on the completions that the update skips, if `learner.full_entropy` needs

@@ -848,6 +848,13 @@ section! {
         #[unit = "nats"]
         #[range = positive_to(100.0)]
         max_policy_change: Option<f64> = None;
+        /// The run ends before an update if the workers' log-probs of several completions differ from
+        /// the learner's by more than this on average, beyond what staleness and dropout explain
+        /// (docs/gpu.md). 0: off.
+        #[change = Operational]
+        #[unit = "nats"]
+        #[range = 0.0..=2.0]
+        max_logprob_mismatch: f64 = 0.2;
         /// Measure `entropy` on all completions, as TRL does. This costs a forward pass over the
         /// completions with zero advantage. false: only on those that are trained on.
         #[change = Operational]

@@ -322,6 +322,14 @@ impl Adapter {
         })
     }
 
+    /// Returns this adapter without the copies that devices have made of it. It shares the f32 weights.
+    ///
+    /// # Errors
+    /// Fails if a tensor can't be created.
+    pub fn without_copies(&self) -> Result<Self> {
+        self.with_parameters(self.parameters())
+    }
+
     /// Writes PEFT's `adapter_model.safetensors`. The same weights give the same bytes.
     ///
     /// # Errors

@@ -92,6 +92,10 @@ impl Snapshot {
             digest: OnceLock::new(),
         }
     }
+
+    pub fn adapter(&self) -> &Adapter {
+        &self.adapter
+    }
 }
 
 /// The optimizer's state at one time. It shares the trainer's memory, and another thread can

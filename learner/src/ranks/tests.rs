@@ -598,7 +598,7 @@ async fn a_slow_rank_is_awaited_until_it_stops_making_progress() {
     for _ in 0..3 {
         let before = operations.total();
         for _ in 0..20 {
-            slow.send(Message::Progress(tina_proto::v1::RankProgress {}))
+            slow.send(Message::Progress(tina_proto::v1::RankProgress::default()))
                 .await;
             sleep(limit / 20).await;
         }

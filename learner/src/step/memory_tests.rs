@@ -53,6 +53,8 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     settings.lora.rank = 16;
     settings.lora.target_modules = LoraModule::ALL.to_vec();
     settings.loss.kl.beta = kl_beta;
+    // The sampler's log-probs are made up.
+    settings.learner.max_logprob_mismatch = 0.0;
     settings.learner.micro_batch_tokens = Some(1024);
     let model = LearnerModel {
         decoder: decoder.clone(),

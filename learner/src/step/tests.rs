@@ -676,6 +676,8 @@ fn corrected_steps_weigh_by_the_distance_from_the_sampler_at_their_start() {
         mode: tina_config::ImportanceMode::Truncate,
     });
     corrected.algorithm.iterations = 2;
+    // The sampling adapter is no version of this run, which would otherwise end it.
+    corrected.learner.max_logprob_mismatch = 0.0;
     let mut trainer = trainer(corrected);
     let sampler = nonzero_adapter(trainer.trainer.adapter());
     let batch = batch(&decoder, &sampler, &trainer.version);
@@ -695,7 +697,10 @@ fn corrected_steps_weigh_by_the_distance_from_the_sampler_at_their_start() {
 
 #[test]
 fn a_step_without_a_finite_gradient_leaves_the_adapter_and_the_third_in_a_row_ends_the_run() {
-    let mut trainer = trainer(settings());
+    let mut settings = settings();
+    // Every step gets the first policy's samples, which would otherwise end the run.
+    settings.learner.max_logprob_mismatch = 0.0;
+    let mut trainer = trainer(settings);
     let sound = batch_for(&trainer);
     let broken = |trainer: &LearnerRun| {
         let mut batch = sound.clone();
