@@ -40,6 +40,8 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
     // With truncated completions masked out of the loss, the function `group` can add a truncated
     // dummy completion that gives a single real completion a non-zero advantage.
     config.algorithm.mask_truncated = true;
+    // The sampler's log-probs are made up.
+    config.learner.max_logprob_mismatch = 0.0;
     let settings = Settings {
         adapter_transport: tina_config::AdapterTransport::Grpc,
         run_id: String::new(),
@@ -48,6 +50,7 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
         dtype: config.model.dtype,
         max_sequence_tokens: training.prompt + training.completion,
         max_prompt_tokens: training.prompt,
+        batch_sizes: config.batch_sizes(training.prompt + training.completion),
         train: TrainSettings::new(config, model.probe()),
         loaded_with: Default::default(),
     };

@@ -67,6 +67,21 @@ fn a_config_json_is_enough_to_train_on_two_gpus_and_to_kill_a_rank() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn the_check_at_real_size_is_timed_although_its_results_are_invented() {
+    let (_folder, output) = dry_run(&["--model=config.json"]);
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        report.contains("The check at real size takes"),
+        "{output:?}"
+    );
+    assert!(
+        !String::from_utf8_lossy(&output.stderr).contains("real size"),
+        "{output:?}"
+    );
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn what_cannot_be_measured_is_refused_with_a_remedy() {
     let cases: [(&[&str], &str); 6] = [
         (&[], "pass its config.json to --model"),

@@ -51,7 +51,7 @@ impl LearnerModel {
         let mut needs = settings.backend_needs();
         needs.model = Some(config);
         let device = Device::resolve(device, &needs)?;
-        let decoder = Decoder::load_shared(&model, device, settings.dtype)?;
+        let decoder = Decoder::load_shared(&model, device, settings.dtype, &settings.batch_sizes)?;
         let seconds = started.elapsed().as_secs_f64();
         let digest = model.digest;
         info!(seconds, digest, "model loaded");
@@ -88,7 +88,9 @@ impl LearnerModel {
         let longest = self.settings.max_sequence_tokens;
         match train.learner.micro_batch_tokens {
             Some(tokens) => tokens as usize,
-            None => tina_trainer::memory::default_pass_tokens(&self.decoder, &train.lora, longest),
+            None => self
+                .decoder
+                .default_micro_batch_tokens(&train.lora, longest),
         }
     }
 

@@ -6,7 +6,7 @@ use tina_config::{
     AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, Reload,
     RewardAggregation, RunConfig,
 };
-use tina_model::{BackendNeeds, Dtype, LoraConfig, ModelSource};
+use tina_model::{BackendNeeds, BatchSizes, Dtype, LoraConfig, ModelSource};
 use tina_proto::v1::RunSpec;
 use tina_trainer::{
     AdamW, Loss, Muon, Optimizer,
@@ -77,6 +77,8 @@ pub struct Settings {
     pub max_sequence_tokens: usize,
     /// No prompt that is trained on is longer than this.
     pub max_prompt_tokens: usize,
+    /// The sizes at which the device is checked after loading.
+    pub batch_sizes: BatchSizes,
     pub train: TrainSettings,
     /// The part of the run specification that the model was loaded with. If any config key in it
     /// changes, the learner must reload the model.
@@ -115,6 +117,7 @@ impl Settings {
         let max_prompt_tokens = spec
             .max_sequence_tokens
             .saturating_sub(config.max_completion_tokens());
+        let batch_sizes = config.batch_sizes(spec.max_sequence_tokens as usize);
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
             teacher.policy_prefix = spec.policy_beginning.clone();
@@ -128,6 +131,7 @@ impl Settings {
             adapter_transport,
             max_sequence_tokens: spec.max_sequence_tokens as usize,
             max_prompt_tokens: max_prompt_tokens as usize,
+            batch_sizes,
             train,
             loaded_with,
         })

@@ -6,7 +6,8 @@ use tina_base::{device::DeviceName, host, threads};
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
 use tina_grammar::GrammarCompiler;
 use tina_model::{
-    BackendNeeds, Decoder, Device, LoadOptions, ModelConfig, ModelError, ModelSource, OpenedModel,
+    BackendNeeds, BatchSizes, Decoder, Device, LoadOptions, ModelConfig, ModelError, ModelSource,
+    OpenedModel,
     gpu_plan::{GpuPlan, torch::TorchPlan},
 };
 use tina_net::gpu_link::NcclTransport;
@@ -119,7 +120,11 @@ fn load(
     let config = &run.config;
     info!(device = %options.device, "loading the model");
     let plan = check::run_plan(&run, &model.text.config)?;
-    let decoder = load_decoder(&model, config, options)?;
+    let sizes = BatchSizes {
+        decoding_rows: u64::from(slots).min(config.completions_in_flight()) as usize,
+        ..config.batch_sizes(plan.max_sequence_tokens)
+    };
+    let decoder = load_decoder(&model, config, options, sizes)?;
     // Tina's own backends compute sampling and training with the same code, and have self-tests.
     if matches!(options.device, DeviceName::Torch(_)) {
         check_adapter_switch(&decoder, &plan.lora, &plan.probe)?;
@@ -178,16 +183,20 @@ fn load_decoder(
     model: &OpenedModel,
     config: &RunConfig,
     options: &WorkerOptions,
+    mut sizes: BatchSizes,
 ) -> Result<Arc<Decoder>, ModelError> {
     let dtype = config.model.dtype;
     if options.colocated.is_some() {
-        return Decoder::load_shared(model, options.device, dtype);
+        return Decoder::load_shared(model, options.device, dtype, &sizes);
     }
     let load_options = LoadOptions {
         dtype,
         ..LoadOptions::for_sampling(Device::open(options.device)?)
     };
-    Ok(Arc::new(Decoder::load_verified(model, &load_options)?))
+    let decoder = Decoder::load_verified(model, &load_options)?;
+    sizes.training = None;
+    decoder.check_for_run(model, &sizes)?;
+    Ok(Arc::new(decoder))
 }
 
 /// The default KV cache limit: at most half of the free memory on a CPU or with PyTorch, and else all of it.

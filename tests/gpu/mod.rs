@@ -6,6 +6,7 @@ mod fallback_to_torch;
 mod forecast;
 mod memory;
 mod real_model;
+mod real_size;
 mod self_test;
 mod skypilot;
 mod training;

@@ -43,6 +43,8 @@ pub(super) struct Report {
     /// All that the dry run has written, from its start to the end of the last measured step.
     pub(super) total_written_bytes: f64,
     pub(super) recovery: Option<Recovery>,
+    /// The duration of the check at real size, which precedes the first run on a card.
+    pub(super) check_seconds: Option<f64>,
 }
 
 /// What `tina check --gpu` says about the same run.
@@ -119,6 +121,7 @@ impl Report {
             phase_seconds: phase_seconds(&steps),
             total_written_bytes: window.bytes_written_since_start(),
             recovery: measured.recovery,
+            check_seconds: measured.check_seconds,
         })
     }
 }

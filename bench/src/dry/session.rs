@@ -44,6 +44,8 @@ pub(super) struct Measurements {
     pub(super) processes: Processes,
     pub(super) trace: Vec<Record>,
     pub(super) recovery: Option<Recovery>,
+    /// The duration of the slowest check at real size, unless it was off.
+    pub(super) check_seconds: Option<f64>,
 }
 
 pub(super) struct Session<'a> {
@@ -91,6 +93,7 @@ impl<'a> Session<'a> {
             self.poll()?;
         }
         self.check_for_faults()?;
+        self.measured.check_seconds = self.check_seconds();
         Ok(std::mem::take(&mut self.measured))
     }
 
@@ -180,6 +183,17 @@ impl<'a> Session<'a> {
             );
         }
         Ok(())
+    }
+
+    /// The check precedes the first step, so only the logs of the processes have its duration.
+    fn check_seconds(&self) -> Option<f64> {
+        let logs = fs::read_dir(self.setup.config.run_dir().join("logs")).ok()?;
+        let durations = logs.flatten().filter_map(|log| {
+            let text = fs::read_to_string(log.path()).ok()?;
+            let (_, rest) = text.split_once("the check at real size has finished seconds=")?;
+            rest.split_whitespace().next()?.parse().ok()
+        });
+        durations.max_by(f64::total_cmp)
     }
 
     /// Fails if the emulator has refused anything, even if the run has recovered from that.

@@ -153,6 +153,12 @@ impl<'a> Setup<'a> {
         let last_gpu = gpus(&self.config)
             .last()
             .and_then(|device| device.native_gpu());
+        // A restarted rank would repeat the check, which a real GPU has passed by then.
+        let real_size_check = if self.args.kill_rank.is_some() {
+            "off"
+        } else {
+            "time"
+        };
         command
             .env(dry::VARIABLE, serde_json::to_string(&settings)?)
             .env(
@@ -166,6 +172,7 @@ impl<'a> Setup<'a> {
             .env("TINA_GPU_EMULATOR_CONTEXT_MB", (CONTEXT >> 20).to_string())
             .env("TINA_GPU_EMULATOR_CARD", folder.join("memory"))
             .env("TINA_GPU", "no-self-test,ptx")
+            .env("TINA_REAL_SIZE_CHECK", real_size_check)
             .env("LD_LIBRARY_PATH", self.library_path()?);
         Ok(command)
     }

@@ -178,6 +178,12 @@ impl Display for Report {
             self.total_written_bytes / 1e6,
             self.last_step
         )?;
+        if let Some(seconds) = self.check_seconds {
+            writeln!(
+                out,
+                "startup   The check at real size takes {seconds:.0} s, unless the card has passed it before"
+            )?;
+        }
         if let Some(recovery) = &self.recovery {
             writeln!(
                 out,

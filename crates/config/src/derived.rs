@@ -6,8 +6,7 @@ use super::{AlgorithmSection, Importance, RunConfig};
 /// The default maximum completion length in tokens. It applies until a default has been derived
 /// from the model.
 const MAX_TOKENS: u32 = 512;
-/// The default micro-batch size in tokens on a CPU. On a GPU, the default is at least this large.
-pub const MICRO_BATCH_TOKENS: u32 = 1024;
+pub use tina_model_files::MICRO_BATCH_TOKENS;
 
 /// The defaults that were derived from a model.
 #[derive(Clone, Copy, Debug, PartialEq)]

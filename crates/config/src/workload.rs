@@ -1,11 +1,35 @@
 //! Describes what a run places on one GPU, for the plan of its memory.
 
 use tina_base::device::DeviceName;
-use tina_model_files::{GpuWorkload, LoraConfig};
+use tina_model_files::{BatchSizes, GpuWorkload, LoraConfig, TrainingSizes};
 
 use crate::RunConfig;
 
 impl RunConfig {
+    /// Returns the largest batches of a process that samples and trains, if a prompt and its completion
+    /// have up to `sequence_tokens` tokens.
+    pub fn batch_sizes(&self, sequence_tokens: usize) -> BatchSizes {
+        let workers = self.rollout.workers.iter();
+        let slots = workers.map(|worker| self.worker_slots(worker)).max();
+        let slots = u64::from(slots.unwrap_or_else(|| self.slots()));
+
+        let algorithm = &self.algorithm;
+        let training = TrainingSizes {
+            micro_batch_tokens: self
+                .learner
+                .micro_batch_tokens
+                .map(|tokens| tokens as usize),
+            sequences: algorithm.prompts_per_step as usize
+                * algorithm.completions_per_prompt as usize,
+        };
+        BatchSizes {
+            lora: LoraConfig::from(&self.lora),
+            sequence_tokens,
+            decoding_rows: slots.min(self.completions_in_flight()) as usize,
+            training: Some(training),
+        }
+    }
+
     /// Describes the learner, ranks and workers that this config places on `device`.
     pub fn gpu_workload(&self, device: DeviceName) -> GpuWorkload {
         let all_workers = self.rollout.workers.iter();

@@ -39,4 +39,4 @@ pub use sampling_defaults::SamplingDefaults;
 pub use source::{ModelSource, OpenedModel, TextModel, open, open_text};
 pub use stored_as::{ExportDtype, rounded};
 pub use tokenizer::{TextStream, Tokenizer, WordEncoder};
-pub use workload::GpuWorkload;
+pub use workload::{BatchSizes, GpuWorkload, MICRO_BATCH_TOKENS, TrainingSizes};

@@ -26,3 +26,26 @@ pub struct GpuWorkload {
     /// Whether sampling and training alternate, instead of being pipelined.
     pub is_synchronous: bool,
 }
+
+/// The default micro-batch size in tokens on a CPU. On a GPU, the default is at least this large.
+pub const MICRO_BATCH_TOKENS: u32 = 1024;
+
+/// The largest batches that a process of a run computes.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BatchSizes {
+    pub lora: LoraConfig,
+    /// The maximum length of a prompt plus its completion.
+    pub sequence_tokens: usize,
+    /// The number of sequences that a worker decodes at a time.
+    pub decoding_rows: usize,
+    /// `None` if the process only samples.
+    pub training: Option<TrainingSizes>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TrainingSizes {
+    /// `None` selects the default for the device.
+    pub micro_batch_tokens: Option<usize>,
+    /// The number of sequences in a step.
+    pub sequences: usize,
+}

@@ -15,6 +15,7 @@ use crate::{
     kernels::distribution::{NextToken, SampleSpec, Sampled},
     kv::{KvCache, PendingPrefill, PromptKv, SlotPlan},
     load::LoadOptions,
+    lock,
     shared::SharedAdapter,
 };
 use tina_model_files::{ModelError, Result, config::ModelConfig, weights::Weights};
@@ -30,6 +31,8 @@ pub struct Decoder {
     pub(crate) backend: Box<dyn Backend>,
     /// The adapter that was last passed to [`Decoder::share_adapter`].
     pub(crate) newest_adapter: Mutex<Option<SharedAdapter>>,
+    /// What the checks of the loaded model have found.
+    warnings: Mutex<Vec<String>>,
 }
 
 /// The batch of one sampling pass: prefill chunks of prompts, followed by the new tokens of
@@ -128,6 +131,7 @@ impl Decoder {
             device: options.device.clone(),
             backend,
             newest_adapter: Mutex::default(),
+            warnings: Mutex::default(),
         })
     }
 
@@ -142,7 +146,14 @@ impl Decoder {
 
     /// What the user should know about the model's device. It is empty if all is well.
     pub fn device_warning(&self) -> String {
-        self.backend.warnings().join("; ")
+        let mut warnings = self.backend.warnings();
+        warnings.extend_from_slice(&lock(&self.warnings));
+        warnings.join("; ")
+    }
+
+    pub(crate) fn add_warning(&self, warning: String) {
+        tracing::warn!("{warning}");
+        lock(&self.warnings).push(warning);
     }
 
     /// Fails if the backend can never compute again, as after the end of its child process.

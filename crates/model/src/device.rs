@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tina_base::device::{DeviceName, Hardware};
-use tina_model_files::{ModelConfig, OpenedModel, Result, weights::Weights};
+use tina_model_files::{ModelConfig, ModelError, OpenedModel, Result, weights::Weights};
 
 use crate::{
     Adapter, Decoder, Gpu, GpuMemory, LoadOptions, backend::Backend, cpu, cuda, real_model, torch,
@@ -68,6 +68,18 @@ impl Device {
             Self::Cuda(gpu) => cuda::load(gpu, config, weights, options),
             Self::Torch(hardware) => torch::load(*hardware, config, weights, options),
         }
+    }
+
+    /// Returns the error for a failed check of this device, with the remedies that it has.
+    pub(crate) fn wrong_results(&self, finding: String) -> ModelError {
+        let remedy = match self {
+            Self::Cuda(_) => return ModelError::WrongResults(finding),
+            Self::Torch(_) => "Set model.dtype to \"f32\", upgrade PyTorch, or use `--device cpu`",
+            Self::Cpu => {
+                "Set TINA_CPU=portable, and please report this bug with the output of `tina doctor`"
+            }
+        };
+        ModelError::Other(format!("{finding}. {remedy}"))
     }
 
     /// Converts an adapter for sampling, so that its first pass doesn't have to.

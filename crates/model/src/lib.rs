@@ -8,6 +8,7 @@
 //!   the functions of [`kernels`], `cuda` and `torch`. A [`Device`] chooses one, and
 //!   [`TorchFallback`] decides when `cuda:N` needs PyTorch.
 //! - [`self_test()`]: compares a GPU with the CPU. [`Decoder::load_verified`] runs it.
+//!   [`check_at_real_size`] compares a loaded model with itself, at the batch sizes of a run.
 //! - [`Export`]: a model with its adapter merged in, for other programs. [`Retention`]: how much of
 //!   the adapter survives rounding.
 //! - [`Adapter`]: LoRA weights. [`Distribution`]: how tokens are sampled from logits.
@@ -36,13 +37,16 @@ mod merged;
 mod packed_rows;
 mod ranked;
 mod real_model;
+mod real_size;
 mod retention;
 mod rotary;
+mod sampling_check;
 mod shared;
 mod step_memory;
 mod torch;
 mod training;
 mod updates;
+mod vectors;
 mod worker_adapter;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -64,6 +68,7 @@ pub use load::LoadOptions;
 pub use memory::{PassMemory, PassShape, cpu_available};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::PositionLogProbs;
+pub use real_size::{Comparison, Part, RealSizeReport, check_at_real_size};
 pub use retention::Retention;
 pub use shared::SharedAdapter;
 pub use step_memory::{StepMemory, gpu_gradient_bytes, gpu_micro_batch_tokens, reduction_depth};
@@ -77,9 +82,10 @@ pub use tina_kernels::{
     operations::OperationCounter,
 };
 pub use tina_model_files::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatRole, ChatTemplate, ChatToolCall, Dtype,
-    ExportDtype, GpuWorkload, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource,
-    OpenedModel, Result, SamplingDefaults, TextModel, TextStream, Tokenizer, WordEncoder,
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, BatchSizes, ChatMessage, ChatRole, ChatTemplate, ChatToolCall,
+    Dtype, ExportDtype, GpuWorkload, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource,
+    OpenedModel, Result, SamplingDefaults, TextModel, TextStream, Tokenizer, TrainingSizes,
+    WordEncoder,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,

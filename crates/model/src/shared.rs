@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use tina_base::device::DeviceName;
-use tina_model_files::{Dtype, OpenedModel, Result};
+use tina_model_files::{BatchSizes, Dtype, OpenedModel, Result};
 
 use crate::{Adapter, Decoder, Device, LoadOptions, lock};
 
@@ -29,8 +29,13 @@ impl Decoder {
     /// existing copy is returned.
     ///
     /// # Errors
-    /// See [`Decoder::load_verified`] and [`Device::open`].
-    pub fn load_shared(model: &OpenedModel, device: DeviceName, dtype: Dtype) -> Result<Arc<Self>> {
+    /// See [`Device::open`], [`Decoder::load_verified`] and [`Decoder::check_for_run`].
+    pub fn load_shared(
+        model: &OpenedModel,
+        device: DeviceName,
+        dtype: Dtype,
+        sizes: &BatchSizes,
+    ) -> Result<Arc<Self>> {
         let key = format!("{} {device} {dtype:?}", model.digest);
         // The lock is held while loading, so a concurrent caller waits and then gets the same copy.
         let mut loaded = lock(&LOADED);
@@ -44,6 +49,8 @@ impl Decoder {
             ..LoadOptions::for_training(Device::open(device)?)
         };
         let decoder = Arc::new(Self::load_verified(model, &options)?);
+        // The check precedes sharing, so that nobody measures the free memory while it runs.
+        decoder.check_for_run(model, sizes)?;
         loaded.push((key, Arc::downgrade(&decoder)));
         Ok(decoder)
     }

@@ -1,7 +1,9 @@
 //! The memory of a whole training step, and the budget that it leaves for activations. Layers that
 //! exceed the budget use activation checkpointing.
 
-use crate::PassMemory;
+use tina_model_files::{LoraConfig, MICRO_BATCH_TOKENS};
+
+use crate::{Decoder, PassMemory, PassShape};
 
 /// The memory that a training step needs on its device, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +71,21 @@ pub fn gpu_micro_batch_tokens(
         }
     }
     fewest
+}
+
+impl Decoder {
+    /// Returns the default micro-batch size in tokens. GPUs are faster with larger micro-batches. The
+    /// size depends on total memory and not on free memory, so that runs are reproducible.
+    pub fn default_micro_batch_tokens(&self, lora: &LoraConfig, longest: usize) -> usize {
+        let fewest = MICRO_BATCH_TOKENS as usize;
+        let Some(total) = self.gpu_bytes() else {
+            return fewest;
+        };
+        let weights = self.pass_memory(&PassShape::default(), None).weights;
+        gpu_micro_batch_tokens(total.saturating_sub(weights), fewest, |rows| {
+            Some(self.pass_memory(&PassShape::at_most(rows, longest.min(rows)), Some(lora)))
+        })
+    }
 }
 
 /// Returns the depth of the binary tree in which the gradients of `passes` micro-batches are summed,

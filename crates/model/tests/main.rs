@@ -14,6 +14,7 @@ mod gpu;
 mod gpu_learning;
 mod launches;
 mod parity;
+mod real_size;
 mod same_bits;
 mod same_bits_smollm2;
 mod saved_again;

@@ -1,10 +1,9 @@
 //! Estimates the memory of a training step, and the budget for activations. Layers that exceed the
 //! budget use activation checkpointing (gradient checkpointing). See `docs/configuration.md`.
 
-use tina_config::MICRO_BATCH_TOKENS;
 use tina_model::{
-    Adapter, Decoder, Distribution, ForwardOptions, LoraConfig, ModelError, PackedRows, PassShape,
-    SavePolicy, StepMemory, gpu_gradient_bytes, gpu_micro_batch_tokens, reduction_depth,
+    Adapter, Decoder, Distribution, ForwardOptions, ModelError, PackedRows, PassShape, SavePolicy,
+    StepMemory, gpu_gradient_bytes, reduction_depth,
 };
 
 use crate::{loss::Loss, micro_batch::MAX_PREFIX_MULTIPLE};
@@ -82,18 +81,6 @@ pub fn step_limit(decoder: &Decoder, given: Option<usize>) -> Option<usize> {
         }
         _ => given,
     }
-}
-
-/// Returns the default micro-batch size in tokens. GPUs are faster with larger micro-batches. The
-/// size depends on total memory and not on free memory, so that runs are reproducible.
-pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize) -> usize {
-    let fewest = MICRO_BATCH_TOKENS as usize;
-    let Some(total) = decoder.gpu_bytes() else {
-        return fewest;
-    };
-    gpu_micro_batch_tokens(total.saturating_sub(weights(decoder)), fewest, |rows| {
-        Some(decoder.pass_memory(&PassShape::at_most(rows, longest.min(rows)), Some(lora)))
-    })
 }
 
 /// Warms up a GPU with a tiny gradient computation. Drivers load kernels on first use, and that

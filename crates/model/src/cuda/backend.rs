@@ -108,9 +108,11 @@ impl Backend for CudaModel {
     ) -> Result<()> {
         let (mut logits, mut from) = (Vec::new(), 0);
         decoder.sampling_rows(self, tokens, adapter, &[], |pass, count| {
-            pass.logits(count, &mut logits)?;
-            let skipped = first.saturating_sub(from).min(count);
-            take(&logits[skipped * self.config.vocab_size..]);
+            let skipped = first.saturating_sub(from);
+            if skipped < count {
+                pass.logits(count, &mut logits)?;
+                take(&logits[skipped * self.config.vocab_size..]);
+            }
             from += count;
             Ok(())
         })

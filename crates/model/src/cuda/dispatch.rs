@@ -84,14 +84,24 @@ impl Gpu {
         lock(&self.dispatch.warnings).push(warning);
     }
 
-    pub(crate) fn switch_to_ptx(&self) -> Result<()> {
+    /// Stops using precompiled kernels, and describes the fallback. Returns `None` if it is in use.
+    pub(crate) fn fall_back_to_ptx(&self) -> Result<Option<&'static str>> {
+        if !self.uses_machine_code() {
+            return Ok(None);
+        }
         let kernels = machine_code::compile_ptx(self.stream()?.context())?;
         self.dispatch.ptx.get_or_init(|| kernels);
-        Ok(())
+        Ok(Some(
+            "kernels that the driver compiles from PTX instead of precompiled ones (TINA_GPU=ptx)",
+        ))
     }
 
-    pub(crate) fn stop_using_graphs(&self) {
-        self.dispatch.uses_graphs.store(false, Ordering::Relaxed);
+    /// Stops capturing CUDA graphs, and describes the fallback. Returns `None` if it is in use.
+    pub(crate) fn fall_back_to_plain_launches(&self) -> Option<&'static str> {
+        let used_graphs = self.dispatch.uses_graphs.swap(false, Ordering::Relaxed);
+        used_graphs.then_some(
+            "plain launches instead of CUDA graphs, which is slower (TINA_GPU=no-graphs)",
+        )
     }
 
     /// Runs `work`, and also returns the names of the kernels that it has launched.

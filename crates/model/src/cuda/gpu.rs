@@ -195,6 +195,16 @@ impl Gpu {
         gpu_name(ordinal).ok()
     }
 
+    /// Returns the identifier that no other card has, in hex.
+    pub(crate) fn uuid_of(ordinal: usize) -> Option<String> {
+        if ordinal >= Self::count().ok()? {
+            return None;
+        }
+        let device = result::device::get(ordinal as i32).ok()?;
+        let uuid = result::device::get_uuid(device).ok()?;
+        Some(tina_base::digest::hex(bytemuck::cast_slice(&uuid.bytes)))
+    }
+
     /// Whether memory can be mapped into a reserved range of addresses. Some virtual GPUs can't.
     pub(super) fn has_virtual_memory(&self) -> Result<bool> {
         let name =

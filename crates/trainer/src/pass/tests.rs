@@ -140,7 +140,7 @@ fn a_larger_gpu_gets_larger_passes() -> Result<(), String> {
     with_gpu_of(300, || {
         let decoder = decoder();
         let adapter = Adapter::random(4, decoder.config(), 3).unwrap();
-        let tokens = crate::memory::default_pass_tokens(&decoder, adapter.config(), 64);
+        let tokens = decoder.default_micro_batch_tokens(adapter.config(), 64);
         let bytes = |rows| {
             let pass = decoder.pass_memory(&PassShape::at_most(rows, 64), Some(adapter.config()));
             pass.without_activations() + pass.activations(pass.layers)

@@ -12,6 +12,7 @@ use crate::{
     Adapter, AllowedTokens, Decoder, Device, Distribution, Dropout, ForwardOptions, Gpu, KvCache,
     LoadOptions, PackedRows, SampleSpec, SamplingScratch, SavePolicy, SavedActivations, Target,
     kernels::{attention::PAGE, scatter::mix},
+    vectors::{largest, relative_error, signed_values},
 };
 
 /// The error of a row of logits, relative to its L2 norm.
@@ -281,9 +282,7 @@ impl Side {
             cache: decoder.new_cache(PROMPT_OF_SLOT.len(), LONG_PROMPT + 16)?,
             saved: None,
             // A clone would share the copy on the GPU with earlier attempts, which may be wrong.
-            adapter: miniature
-                .adapter
-                .with_parameters(miniature.adapter.parameters())?,
+            adapter: miniature.adapter.without_copies()?,
             decoder,
         })
     }
@@ -382,36 +381,14 @@ impl Side {
         let prefilled = self
             .decoder
             .prefill(&mut self.cache, &[&tokens], Some(&self.adapter))?;
-        let (prompt, mut logits) = prefilled
-            .into_iter()
-            .next()
-            .ok_or_else(|| missing("prompt"))?;
-        allowed.mask_logits(&mut logits);
+        let (prompt, logits) = prefilled.first().ok_or_else(|| missing("prompt"))?;
         let spec = |(distribution, uniform)| SampleSpec {
             distribution,
             allowed: allowed.clone(),
             uniform,
         };
-        let requests: Vec<_> = draws().map(|draw| (&prompt, spec(draw))).collect();
-        let found = self.decoder.first_tokens(&requests)?;
-        let mut scratch = SamplingScratch::default();
-        let errors = requests.iter().zip(found).map(|((_, spec), found)| {
-            let found = found.token(spec, &mut scratch);
-            // Rounding can move the border between two tokens, so nearby random numbers count too.
-            let [first, last] = [-1e-4, 1e-4].map(|shift| {
-                spec.distribution
-                    .sample(&logits, spec.uniform + shift, &mut scratch)
-                    .token
-            });
-            if !(first..=last).contains(&found.token) {
-                return f32::INFINITY;
-            }
-            let expected = spec
-                .distribution
-                .log_prob(&logits, found.token, &mut scratch);
-            (expected.logprob - found.logprob).abs()
-        });
-        Ok(largest(errors))
+        let specs: Vec<SampleSpec> = draws().map(spec).collect();
+        self.decoder.sampling_error(prompt, logits, &specs, 1e-4)
     }
 
     /// Runs a training pass on one group. Returns the log-probs and entropies of its completions.
@@ -484,34 +461,6 @@ fn draws() -> impl Iterator<Item = (Distribution, f64)> {
         ),
     ]
     .into_iter()
-}
-
-/// Returns reproducible values between -1 and 1.
-fn signed_values(count: usize, seed: u64) -> Vec<f32> {
-    let value = |index| (mix(seed << 32 | index) % 2001) as f32 / 1000.0 - 1.0;
-    (0..count as u64).map(value).collect()
-}
-
-fn relative_error(expected: &[f32], found: &[f32]) -> f32 {
-    let squares = expected
-        .iter()
-        .zip(found)
-        .map(|(a, b)| f64::from(a - b).powi(2));
-    let distance = squares.sum::<f64>().sqrt();
-    if distance == 0.0 {
-        return 0.0;
-    }
-    let norm = expected
-        .iter()
-        .map(|a| f64::from(*a).powi(2))
-        .sum::<f64>()
-        .sqrt();
-    (distance / norm) as f32
-}
-
-/// Returns the largest error, or NaN if any is NaN. `f32::max` would ignore NaN.
-pub(super) fn largest(errors: impl Iterator<Item = f32>) -> f32 {
-    errors.map(f32::abs).max_by(f32::total_cmp).unwrap_or(0.0)
 }
 
 fn missing(what: &str) -> ModelError {

@@ -99,19 +99,13 @@ fn pass_checks(
 }
 
 /// Makes the GPU use the next more conservative way to run kernels, and describes that way. Returns
-/// `None` if there is none left that could mend `failed`.
+/// `None` if there is none left that could fix `failed`.
 fn fall_back(gpu: &Arc<Gpu>, failed: &CheckResult) -> Result<Option<&'static str>> {
-    if gpu.uses_machine_code() {
-        gpu.switch_to_ptx()?;
-        return Ok(Some(
-            "kernels that the driver compiles from PTX instead of precompiled ones (TINA_GPU=ptx)",
-        ));
+    if let Some(fallback) = gpu.fall_back_to_ptx()? {
+        return Ok(Some(fallback));
     }
     if failed.launched.contains(GRAPH) {
-        gpu.stop_using_graphs();
-        return Ok(Some(
-            "plain launches instead of CUDA graphs, which is slower (TINA_GPU=no-graphs)",
-        ));
+        return Ok(gpu.fall_back_to_plain_launches());
     }
     Ok(None)
 }

@@ -1,0 +1,141 @@
+//! Decides whether a process of a run does the check, and what follows from its outcome.
+
+use std::env;
+
+use tina_model_files::{BatchSizes, ModelError, OpenedModel, Result};
+use tracing::{debug, info};
+
+use super::{Comparison, OnFailure, Part, compare, record::PassRecord, wrong_results};
+use crate::{Decoder, Device, cuda::GpuSwitches};
+
+const VARIABLE: &str = "TINA_REAL_SIZE_CHECK";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// A GPU is checked unless it has passed before.
+    Auto,
+    /// Every device is checked at every start.
+    On,
+    /// Only the duration is measured. A dry run needs this, because its results are invented.
+    Time,
+    Off,
+}
+
+impl Mode {
+    fn parse(text: &str) -> Result<Self> {
+        match text {
+            "" | "auto" => Ok(Self::Auto),
+            "on" => Ok(Self::On),
+            "time" => Ok(Self::Time),
+            "off" => Ok(Self::Off),
+            _ => Err(ModelError::Other(format!(
+                "{VARIABLE}: `{text}` is unknown; use auto, on, off or time"
+            ))),
+        }
+    }
+
+    fn applies_to(self, device: &Device) -> Result<bool> {
+        match self {
+            Self::Auto => Ok(device.name().is_gpu() && GpuSwitches::from_environment()?.self_test),
+            Self::On | Self::Time => Ok(true),
+            Self::Off => Ok(false),
+        }
+    }
+}
+
+impl Decoder {
+    /// Runs the check at real size if it is due. After a failure, Tina's CUDA backend tries the same
+    /// fallbacks as in its self-test.
+    ///
+    /// # Errors
+    /// Fails if the device computes wrong results. The error names the part that is wrong.
+    pub fn check_for_run(&self, model: &OpenedModel, sizes: &BatchSizes) -> Result<()> {
+        let mode = Mode::parse(&env::var_os(VARIABLE).unwrap_or_default().to_string_lossy())?;
+        if !mode.applies_to(self.device())? {
+            return Ok(());
+        }
+
+        let checked = self.check_until_passed(model, sizes, mode);
+        crate::memory::release_free_heap();
+        match checked {
+            // The run may need less, and otherwise says better what to change.
+            Err(error) if error.is_out_of_memory() => {
+                self.add_warning(format!(
+                    "the check at real size was skipped, because even a small batch didn't fit: {error}"
+                ));
+                Ok(())
+            }
+            checked => checked,
+        }
+    }
+
+    fn check_until_passed(
+        &self,
+        model: &OpenedModel,
+        sizes: &BatchSizes,
+        mode: Mode,
+    ) -> Result<()> {
+        let on_failure = match mode {
+            Mode::Time => OnFailure::Continue,
+            Mode::Auto | Mode::On | Mode::Off => OnFailure::Stop,
+        };
+        loop {
+            let record = PassRecord::new(self, &model.digest, sizes)?;
+            if mode == Mode::Auto && record.exists() {
+                info!("the device has passed the check at real size before");
+                return Ok(());
+            }
+
+            info!("checking the model at the run's batch sizes");
+            let report = compare(self, &model.text.tokenizer, sizes, on_failure)?;
+            let (seconds, largest_share) = (report.seconds, report.largest_share());
+            info!(
+                seconds,
+                largest_share, "the check at real size has finished"
+            );
+
+            if mode == Mode::Time {
+                return Ok(());
+            }
+            let Some(failed) = report.failure() else {
+                if let Err(error) = record.write() {
+                    debug!(%error, "can't remember that the device has passed");
+                }
+                return Ok(());
+            };
+            let Some(fallback) = self.fall_back(failed)? else {
+                return Err(wrong_results(self, failed));
+            };
+            self.add_warning(format!(
+                "the GPU failed the check at real size ({failed}), so it now uses {fallback}"
+            ));
+        }
+    }
+
+    /// Switches to a more conservative way to run kernels, if one could fix `failed`, and describes it.
+    fn fall_back(&self, failed: &Comparison) -> Result<Option<&'static str>> {
+        let Device::Cuda(gpu) = self.device() else {
+            return Ok(None);
+        };
+        if let Some(fallback) = gpu.fall_back_to_ptx()? {
+            return Ok(Some(fallback));
+        }
+        if matches!(failed.part, Part::Decoding { .. }) {
+            return Ok(gpu.fall_back_to_plain_launches());
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cpu_is_checked_only_on_request_and_a_typo_is_an_error() {
+        let applies = |text| Mode::parse(text).unwrap().applies_to(&Device::Cpu).unwrap();
+        assert!(!applies("") && !applies("off") && applies("on") && applies("time"));
+        let error = Mode::parse("0").unwrap_err().to_string();
+        assert!(error.contains("use auto, on, off or time"), "{error}");
+    }
+}
