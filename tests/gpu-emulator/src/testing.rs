@@ -116,8 +116,9 @@ pub fn with_gpu_where<Test: FnOnce()>(settings: &[(&str, &str)], test: Test) -> 
     }
 }
 
-/// Makes one allocation of GPU memory fail, after `successes` more have succeeded. Returns whether
-/// the failure that the previous call asked for has happened. Call it inside [`with_gpu`].
+/// Makes one allocation of GPU memory and its retry fail, after `successes` more have succeeded.
+/// Returns whether the failure that the previous call asked for has happened. Call it inside
+/// [`with_gpu`].
 pub fn fail_allocation(successes: usize) -> Result<bool, libloading::Error> {
     // The test links its own copy of this crate, so the call must go to the copy that is loaded as
     // the driver.

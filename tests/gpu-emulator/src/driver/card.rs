@@ -15,7 +15,7 @@ pub(crate) const CARD: &str = "TINA_GPU_EMULATOR_CARD";
 
 /// The path of the file in which processes record their GPU memory usage, or `None` if the emulator
 /// is linked into the program instead of loaded as a shared library.
-static NOTES: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+pub(super) static NOTES: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     if let Some(file) = std::env::var_os(CARD) {
         return Some(file.into());
     }
@@ -140,11 +140,12 @@ impl Driver {
         Err(Failure::new(code, message))
     }
 
-    /// Fails if this allocation is the one that a test has chosen to fail.
+    /// Fails if this allocation is the one that a test has chosen to fail, or its retry.
     pub(super) fn count_allocation(&mut self) -> Outcome {
         let left = self.allocations_until_failure;
         self.allocations_until_failure = left.and_then(|left| left.checked_sub(1));
-        if left == Some(0) {
+        let is_retry = std::mem::replace(&mut self.fails_retry, left == Some(0));
+        if left == Some(0) || is_retry {
             return Err(Failure::new(
                 code::OUT_OF_MEMORY,
                 "a test made this allocation fail",
@@ -153,9 +154,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Fails a matmul if too little memory is free to load its kernel.
-    pub(crate) fn check_room_for_matmul(&mut self) -> Outcome {
-        match setting("TINA_GPU_EMULATOR_PRODUCT_MB") {
+    /// Fails a launch if fewer megabytes are free than `variable` demands for loading its code.
+    pub(crate) fn check_room_for_code(&mut self, variable: &str) -> Outcome {
+        match setting(variable) {
             Some(megabytes) => self.check_room(megabytes << 20),
             None => Ok(()),
         }
@@ -168,6 +169,7 @@ extern "C" fn tinaFailAllocation(successes: usize) -> bool {
     let mut earlier = None;
     super::call("tinaFailAllocation", |driver| {
         earlier = driver.allocations_until_failure.replace(successes);
+        driver.fails_retry = false;
         Ok(())
     });
     earlier.is_none()

@@ -80,8 +80,8 @@ impl Driver {
         let physical = self.physical.0.values().filter(|memory| memory.gpu == gpu);
         let mapped: usize = physical.map(|memory| memory.len).sum();
         let of_context = match self.contexts.get(&gpu) {
-            Some(context) if context.holders > 0 => context_bytes() + context.pool.kept,
-            Some(context) => context.pool.kept,
+            Some(context) if context.holders > 0 => context_bytes() + context.pool.bytes(),
+            Some(context) => context.pool.bytes(),
             None => 0,
         };
         of_context + self.memory.held(gpu) + mapped
@@ -123,6 +123,9 @@ exported! {
     fn cuMemCreate(driver, out: *mut usize, len: usize, kind: *const c_void, _flags: u64) {
         driver.not_capturing()?;
         check(kind, len)?;
+        if super::context::setting("TINA_GPU_EMULATOR_MAPPINGS") == Some(0) {
+            return Err(Failure::new(code::NOT_SUPPORTED, "this GPU can't map memory, whatever its attributes say"));
+        }
         driver.count_allocation()?;
         driver.check_room(len)?;
         write_output(out, driver.physical.add(Physical { gpu: current_gpu()?, len, holders: 1 }))

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ffi::c_void;
 
-use super::context::current_gpu;
+use super::context::{current_gpu, has_pools, setting};
 use super::{Action, Driver, Failure, Outcome, code, exported, take, write_output};
 use crate::fault::{Fault, FaultKind};
 
@@ -36,9 +36,27 @@ impl HostMemory {
 /// system.
 #[derive(Default)]
 pub(super) struct Pool {
-    pub(super) kept: usize,
+    kept: usize,
+    /// The freed bytes that can be neither reused nor released until the host synchronizes.
+    late: usize,
     /// The number of bytes that the pool may keep when the host synchronizes.
     threshold: usize,
+}
+
+impl Pool {
+    pub(super) fn bytes(&self) -> usize {
+        self.kept + self.late
+    }
+}
+
+fn check_pools() -> Outcome {
+    if has_pools() {
+        return Ok(());
+    }
+    Err(Failure::new(
+        code::NOT_SUPPORTED,
+        "this GPU has no memory pools",
+    ))
 }
 
 /// `CU_MEMPOOL_ATTR_RELEASE_THRESHOLD`.
@@ -117,7 +135,8 @@ impl Driver {
             gpu.synchronize()?;
         }
         let pool = &mut self.current_context()?.pool;
-        pool.kept = pool.kept.min(pool.threshold);
+        pool.kept = pool.bytes().min(pool.threshold);
+        pool.late = 0;
         let seen = self.memory.streams.host();
         let all = std::mem::take(&mut self.host.pending);
         let (done, pending) = all
@@ -153,6 +172,7 @@ exported! {
         driver.allocate(out, bytes)
     }
     fn cuMemAllocAsync(driver, out: *mut u64, bytes: usize, stream: usize) {
+        check_pools()?;
         driver.not_in_capture(stream)?;
         // Allocate from the pool first. If memory is still short, the pool releases everything that
         // it holds.
@@ -176,12 +196,20 @@ exported! {
         let before = driver.memory.held(gpu);
         driver.memory.free(address, stream)?;
         let freed = before - driver.memory.held(gpu);
-        driver.context(gpu).pool.kept += freed;
+        let pool = &mut driver.context(gpu).pool;
+        if setting("TINA_GPU_EMULATOR_LATE_FREE") == Some(1) {
+            pool.late += freed;
+        } else {
+            pool.kept += freed;
+        }
         Ok(())
     }
     // A pool's handle is the number of its GPU plus one.
     fn cuDeviceGetDefaultMemPool(_driver, out: *mut usize, device: i32) { write_output(out, device as usize + 1) }
-    fn cuDeviceGetMemPool(_driver, out: *mut usize, device: i32) { write_output(out, device as usize + 1) }
+    fn cuDeviceGetMemPool(_driver, out: *mut usize, device: i32) {
+        check_pools()?;
+        write_output(out, device as usize + 1)
+    }
     fn cuMemPoolSetAttribute(driver, pool: usize, attribute: i32, value: *const c_void) {
         if attribute != RELEASE_THRESHOLD {
             return Err(Failure::new(code::INVALID_VALUE, format!("unsupported pool attribute {attribute}")));

@@ -40,6 +40,12 @@ fn text(from: *const c_char) -> Outcome<String> {
         .into_owned())
 }
 
+/// Whether a test has created the file that asks for a memory error. Removing it makes this the only
+/// process that gets the error.
+fn takes_ecc_error() -> bool {
+    std::env::var_os("TINA_GPU_EMULATOR_ECC").is_some_and(|file| std::fs::remove_file(file).is_ok())
+}
+
 exported! {
     fn cuModuleLoadData(driver, out: *mut usize, image: *const c_char) {
         let image = text(image)?;
@@ -83,6 +89,10 @@ exported! {
         driver, function: usize, grid_x: u32, grid_y: u32, grid_z: u32, block_x: u32, block_y: u32,
         block_z: u32, shared: u32, stream: usize, parameters: *const *const c_void, _extra: usize
     ) {
+        driver.check_room_for_code("TINA_GPU_EMULATOR_KERNEL_MB")?;
+        if takes_ecc_error() {
+            driver.current_context()?.broken = Some(code::ECC_UNCORRECTABLE);
+        }
         let function = driver.functions.get(function)?;
         check_current("the kernel's module", function.gpu)?;
         let (kernel, shared) = (function.kernel()?, shared as usize);

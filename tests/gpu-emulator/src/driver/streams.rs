@@ -71,6 +71,10 @@ impl Driver {
         self.stream(handle).map(|stream| stream.number)
     }
 
+    pub(crate) fn is_capturing(&mut self, handle: usize) -> Outcome<bool> {
+        Ok(self.stream(handle)?.capture.is_some())
+    }
+
     /// Returns the stream's number, for calls that can't be captured. If the stream is capturing,
     /// this fails and invalidates the capture.
     pub(super) fn not_in_capture(&mut self, handle: usize) -> Outcome<usize> {
@@ -228,6 +232,10 @@ exported! {
         }
     }
     fn cuGraphInstantiateWithFlags(driver, out: *mut usize, graph: usize, _flags: u64) {
+        if driver.failed_instantiations < setting("TINA_GPU_EMULATOR_FAILING_GRAPHS").unwrap_or(0) {
+            driver.failed_instantiations += 1;
+            return Err(Failure::new(code::OUT_OF_MEMORY, "there is no memory for the graph"));
+        }
         let graph = driver.graphs.get(graph)?.clone();
         write_output(out, driver.graphs.add(graph))
     }
