@@ -173,9 +173,11 @@ fn slow_the_walkthrough_of_the_cluster_passes_on_two_gpus() {
 fn slow_two_pipelined_gpus_survive_the_loss_of_either_process() {
     let bench = repository();
     let command = commands(SCALING_PAGE, "up deploy/two-gpus.toml")[0];
+    // The GPUs are in exclusive-process mode, and each new process finds them busy at first.
+    let exclusive = "env TINA_GPU_EMULATOR_COMPUTE_MODE=3 TINA_GPU_EMULATOR_BUSY=2 TINA_GPU_EMULATOR_CARD=$PWD/card";
     // Each sequence is a micro-batch, so that both ranks have work in every step.
     let command = format!(
-        "{command} --set learner.micro_batch_tokens=16 --set run.max_steps_without_signal=0"
+        "{exclusive} {command} --set learner.micro_batch_tokens=16 --set run.max_steps_without_signal=0"
     );
     let mut up = start(&bench, &command, "paper", 1_000_000);
     let shares = || {

@@ -2,6 +2,7 @@
 
 mod doctor;
 mod documented_commands;
+mod driver_faults;
 mod fallback_to_torch;
 mod forecast;
 mod memory;

@@ -10,6 +10,8 @@ use tina_model::{
     ModelSource, TorchFallback,
 };
 
+use super::exclusive::{self, ExclusiveGpuError};
+
 /// A device of the config that can't run a local process.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
@@ -37,6 +39,8 @@ pub enum DeviceError {
     UnsupportedModel(#[source] ModelError),
     #[error("teacher.source: {0}")]
     UnsupportedTeacher(#[source] ModelError),
+    #[error(transparent)]
+    Exclusive(#[from] ExclusiveGpuError),
 }
 
 /// Suggests what to use instead of an unavailable device, one line for each way.
@@ -177,6 +181,15 @@ impl<'a> LocalDevices<'a> {
                 cpu_options: self.cpu_options(),
             })?;
         }
+        self.check_exclusive(self.config)
+    }
+
+    fn check_exclusive(&self, config: &RunConfig) -> Result<(), DeviceError> {
+        if !self.ranks.is_empty() {
+            exclusive::check_training(config)?;
+        } else if !self.workers.is_empty() {
+            exclusive::check_evaluation(config)?;
+        }
         Ok(())
     }
 
@@ -225,6 +238,8 @@ impl<'a> LocalDevices<'a> {
         for place in self.places().filter(|place| !chosen.contains(place.device)) {
             place.check_dtype(dtype)?;
         }
+        // PyTorch may need more processes than Tina's own kernels.
+        self.check_exclusive(&chosen.apply(self.config))?;
         Ok(chosen)
     }
 

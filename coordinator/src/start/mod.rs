@@ -2,6 +2,7 @@
 //!
 //! - `check` loads and validates the config, and `derive` fills in defaults from the model.
 //!   `devices` checks the GPUs and chooses their backends, and `weight_type` selects a quantization for small GPUs.
+//!   `exclusive` refuses several processes on a GPU that allows one.
 //! - `inputs` loads the tokenizer and the dataset. `teacher` and `given_adapters` validate the other
 //!   models and adapters that a config names.
 //! - `fork` checks a run that starts from a step of another, `history` continues the record of a
@@ -11,6 +12,7 @@
 pub(crate) mod check;
 pub(crate) mod derive;
 pub(crate) mod devices;
+mod exclusive;
 pub(crate) mod fork;
 pub(crate) mod given_adapters;
 pub(crate) mod history;

@@ -111,6 +111,10 @@ pub(crate) trait Backend: Any + Debug + Send + Sync {
         lora: Option<&LoraConfig>,
         shape: &PassShape,
     ) -> PassMemory;
+    /// See [`Decoder::reserve_training_memory`].
+    fn reserve_training_memory(&self, _bytes: usize) -> Result<()> {
+        Ok(())
+    }
     /// See [`Decoder::free_training_memory`].
     fn free_training_memory(&self);
     /// See [`Decoder::preempt_sequences`].

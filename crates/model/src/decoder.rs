@@ -161,6 +161,10 @@ impl Decoder {
     /// # Errors
     /// The error says why.
     pub fn check_usable(&self) -> Result<()> {
+        // After a crashed kernel or an ECC error, every call in a CUDA context fails.
+        if let Device::Cuda(gpu) = &self.device {
+            gpu.wait()?;
+        }
         self.backend.check_usable()
     }
 

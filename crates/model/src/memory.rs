@@ -2,7 +2,7 @@
 //! or without activation checkpointing. See also `docs/configuration.md`.
 
 use crate::{control_groups, decoder::Decoder, packed_rows::PackedRows};
-use tina_model_files::lora::LoraConfig;
+use tina_model_files::{Result, lora::LoraConfig};
 
 #[cfg(target_os = "macos")]
 mod macos;
@@ -106,6 +106,16 @@ impl Decoder {
     /// Computes the memory for a training pass of the given `shape`, with the LoRA settings `lora`.
     pub fn pass_memory(&self, shape: &PassShape, lora: Option<&LoraConfig>) -> PassMemory {
         self.backend.pass_memory(self.config(), lora, shape)
+    }
+
+    /// Allocates `bytes` for the activations and working buffers of the next training passes, so that
+    /// a larger pass doesn't have to replace the memory of a smaller one. Only Tina's CUDA backend
+    /// needs this.
+    ///
+    /// # Errors
+    /// Fails if the GPU is out of memory.
+    pub fn reserve_training_memory(&self, bytes: usize) -> Result<()> {
+        self.backend.reserve_training_memory(bytes)
     }
 
     /// Releases the GPU buffers of training passes, so that sampling can use the memory.

@@ -11,6 +11,7 @@ mod backends;
 mod export;
 mod export_rounding;
 mod gpu;
+mod gpu_algorithms;
 mod gpu_learning;
 mod launches;
 mod parity;

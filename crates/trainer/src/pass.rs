@@ -169,11 +169,36 @@ pub(crate) struct PassComputer<'a> {
 }
 
 impl PassComputer<'_> {
+    /// Allocates once for the largest micro-batch. The order of the micro-batches stays as it is,
+    /// because it determines the bits of the gradient.
+    pub(crate) fn reserve_memory(&self) -> Result<(), TrainError> {
+        let shape = PassShape::at_most(self.max_rows, self.max_rows);
+        let step = estimate_step(self.decoder, self.adapter, self.loss, &shape, self.passes);
+        // With activation checkpointing, a smaller micro-batch saves more layers, and may come closer
+        // to the budget than the largest one.
+        let activations = step
+            .for_activations(self.memory)
+            .max(step.pass.activations(0))
+            .min(step.pass.activations(step.pass.layers));
+        let bytes = step.pass.working + activations;
+        match self.decoder.reserve_training_memory(bytes) {
+            // Each micro-batch then allocates for itself, and is split if it must be.
+            Err(error) if error.is_out_of_memory() => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
     /// Computes the loss and gradient of one micro-batch. If the GPU runs out of memory, the
     /// micro-batch is split in two, and a single sequence is retried with full activation
     /// checkpointing.
     pub(crate) fn run(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
-        let done = self.run_whole(pass);
+        let mut done = self.run_whole(pass);
+        if is_out_of_memory(&done) {
+            // Splitting changes the gradient's bits, so first try without the buffers that are kept
+            // for larger micro-batches.
+            self.decoder.free_training_memory();
+            done = self.run_whole(pass);
+        }
         if !is_out_of_memory(&done) {
             return done;
         }

@@ -181,6 +181,10 @@ impl Backend for CudaModel {
         CudaModel::pass_memory(config, self.dtype, lora, shape)
     }
 
+    fn reserve_training_memory(&self, bytes: usize) -> Result<()> {
+        CudaModel::reserve_training_memory(self, bytes)
+    }
+
     fn free_training_memory(&self) {
         CudaModel::free_training_memory(self);
     }

@@ -84,6 +84,15 @@ impl Gpu {
         lock(&self.dispatch.warnings).push(warning);
     }
 
+    /// Logs and adds a warning, unless this GPU has it already.
+    pub(super) fn warn_once(&self, warning: String) {
+        let mut warnings = lock(&self.dispatch.warnings);
+        if !warnings.contains(&warning) {
+            tracing::warn!("{warning}");
+            warnings.push(warning);
+        }
+    }
+
     /// Stops using precompiled kernels, and describes the fallback. Returns `None` if it is in use.
     pub(crate) fn fall_back_to_ptx(&self) -> Result<Option<&'static str>> {
         if !self.uses_machine_code() {

@@ -13,16 +13,13 @@ use cudarc::driver::{
 };
 
 use super::{
+    context,
     dispatch::{Dispatch, GRAPH},
-    libraries,
+    libraries, pool,
 };
 use crate::{lock, memory::cpu_available};
 use tina_model_files::{ModelError, Result};
 
-/// The maximum number of freed bytes that the driver's memory pool keeps for reuse; small GPUs use
-/// a lower limit. With the default of 0, the pool would release all memory at each synchronization
-/// and map it again for the next allocation.
-const MAX_CACHED_BYTES: usize = 1 << 30;
 /// The lowest compute capability (major) that the kernels support.
 const CAPABILITY: i32 = 8;
 /// The number of bytes to leave free on WSL2, capped at a quarter of the GPU's memory. On WSL2,
@@ -120,18 +117,10 @@ impl Gpu {
                  To run without a GPU, use `--device cpu`"
             ))
         })?;
-        let context = CudaContext::new(ordinal)?;
+        let context = context::create(ordinal)?;
         // SAFETY: there is only one stream, so no events are needed to order its work.
         unsafe { context.disable_event_tracking() };
-        if context.has_async_alloc() {
-            let pool = memory_pool(&context)?;
-            let threshold = sys::CUmemPool_attribute::CU_MEMPOOL_ATTR_RELEASE_THRESHOLD;
-            let mut kept = MAX_CACHED_BYTES.min(context.total_mem()? / 32) as u64;
-            // SAFETY: the release threshold is a 64-bit integer, and the pointer is to a live
-            // `u64`.
-            unsafe { sys::cuMemPoolSetAttribute(pool, threshold, (&raw mut kept).cast()) }
-                .result()?;
-        }
+        pool::configure(&context)?;
         let gpu = Arc::new(Self {
             stream: context.new_stream()?,
             dispatch: Arc::new(Dispatch::new(&context)?),
@@ -179,10 +168,10 @@ impl Gpu {
     }
 
     /// Queries a GPU's memory without loading kernels. The temporary CUDA context is released
-    /// afterwards.
+    /// afterwards, so that another process can open a GPU in exclusive-process mode.
     pub(crate) fn memory_of(ordinal: usize) -> Option<GpuMemory> {
         Self::check(ordinal).ok()?;
-        let context = CudaContext::new(ordinal).ok()?;
+        let context = context::create(ordinal).ok()?;
         let (free, total) = usable_memory(&context).ok()?;
         Some(GpuMemory { total, free })
     }
@@ -243,15 +232,18 @@ impl Gpu {
     /// The number of free bytes. Memory that this process has freed is returned to the system
     /// first.
     pub fn free_bytes(&self) -> Option<usize> {
-        let context = self.stream.context();
-        if context.has_async_alloc() {
-            self.stream.synchronize().ok()?;
-            let pool = memory_pool(context).ok()?;
-            // SAFETY: `pool` is the device's live memory pool, and trimming releases only unused
-            // memory.
-            unsafe { sys::cuMemPoolTrimTo(pool, 0) }.result().ok()?;
-        }
-        usable_memory(context).ok().map(|(free, _)| free)
+        pool::release_freed_memory(&self.stream).ok()?;
+        let (free, _) = usable_memory(self.stream.context()).ok()?;
+        Some(free)
+    }
+
+    /// See [`pool::retry_if_out_of_memory`].
+    pub(super) fn retry_if_out_of_memory<T>(&self, call: impl FnMut() -> Result<T>) -> Result<T> {
+        pool::retry_if_out_of_memory(&self.stream, call)
+    }
+
+    pub(super) fn is_capturing(&self) -> Result<bool> {
+        Ok(pool::is_capturing(&self.stream)?)
     }
 
     /// Returns the stream, and makes its context this thread's current one.
@@ -261,16 +253,14 @@ impl Gpu {
     }
 
     /// Waits until all work is done.
-    pub(super) fn wait(&self) -> Result<()> {
+    pub(crate) fn wait(&self) -> Result<()> {
         Ok(self.stream.synchronize()?)
     }
 
     /// Waits for the kernels that were launched so far, and returns the error of one that has
     /// faulted. A stream that is capturing a CUDA graph runs nothing, and must not be waited for.
     pub(super) fn check_for_fault(&self) -> Result<()> {
-        if self.stream.capture_status()?
-            == sys::CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE
-        {
+        if !self.is_capturing()? {
             self.wait()?;
         }
         Ok(())
@@ -292,19 +282,22 @@ impl Gpu {
             arguments.iter().map(|a| address(a).cast_mut()).collect();
         let [x, y, z] = grid.map(|blocks| blocks as u32);
         let (function, stream) = (kernel.cu_function(), self.stream()?.cu_stream());
-        // SAFETY: each argument has the type of the kernel's parameter, and is copied before the
-        // call returns.
-        let launched = unsafe {
-            result::launch_kernel(
-                function,
-                (x, y, z),
-                (threads, 1, 1),
-                0,
-                stream,
-                &mut arguments,
-            )
-        };
-        self.finish_launch(name, launched.map_err(ModelError::from))
+        // The driver loads a kernel at its first launch, which takes memory.
+        let launched = self.retry_if_out_of_memory(|| {
+            // SAFETY: each argument has the type of the kernel's parameter, and is copied before
+            // the call returns.
+            Ok(unsafe {
+                result::launch_kernel(
+                    function,
+                    (x, y, z),
+                    (threads, 1, 1),
+                    0,
+                    stream,
+                    &mut arguments,
+                )
+            }?)
+        });
+        self.finish_launch(name, launched)
     }
 
     /// Returns the same GPU with a second stream, for [`Gpu::capture`].
@@ -329,10 +322,12 @@ impl Gpu {
     /// Launches a CUDA graph. The [`Buffer`]s that it uses must still exist.
     pub(super) fn replay(&self, graph: &Graph) -> Result<()> {
         let stream = self.stream()?.cu_stream();
-        // SAFETY: `graph` owns a live executable graph, and isn't `Sync`, so no other thread uses
-        // it.
-        let launched = unsafe { result::graph::launch(graph.0.cu_graph_exec(), stream) };
-        self.finish_launch(GRAPH, launched.map_err(ModelError::from))
+        let launched = self.retry_if_out_of_memory(|| {
+            // SAFETY: `graph` owns a live executable graph, and isn't `Sync`, so no other thread
+            // uses it.
+            Ok(unsafe { result::graph::launch(graph.0.cu_graph_exec(), stream) }?)
+        });
+        self.finish_launch(GRAPH, launched)
     }
 
     /// Copies `rows` × `columns` bf16 values between two matrices, each given by its GPU address
@@ -381,11 +376,6 @@ fn usable_memory(context: &CudaContext) -> Result<(usize, usize), DriverError> {
     Ok((free.saturating_sub(left), total))
 }
 
-fn memory_pool(context: &CudaContext) -> Result<sys::CUmemoryPool, DriverError> {
-    // SAFETY: the device handle is valid, because it belongs to a live context.
-    unsafe { result::device::get_mem_pool(context.cu_device()) }
-}
-
 /// A CUDA graph, and the stream on which it was captured.
 pub(super) struct Graph(CudaGraph, Arc<CudaStream>);
 
@@ -412,16 +402,24 @@ pub(crate) struct Buffer<T>(CudaSlice<T>);
 
 impl<T: DeviceRepr> Buffer<T> {
     pub(super) fn new(gpu: &Gpu, len: usize) -> Result<Self> {
-        // SAFETY: the memory is uninitialized, and callers read only the parts that were written
-        // before.
-        Ok(Self(unsafe { gpu.stream.alloc(len.max(1)) }?))
+        Self::on_stream(&gpu.stream, len.max(1))
+    }
+
+    fn on_stream(stream: &Arc<CudaStream>, len: usize) -> Result<Self> {
+        pool::retry_if_out_of_memory(stream, || {
+            // SAFETY: the memory is uninitialized, and callers read only the parts that were
+            // written before.
+            Ok(Self(unsafe { stream.alloc(len) }?))
+        })
     }
 
     pub(crate) fn zeros(gpu: &Gpu, len: usize) -> Result<Self>
     where
         T: ValidAsZeroBits,
     {
-        Ok(Self(gpu.stream.alloc_zeros(len.max(1))?))
+        let mut buffer = Self::new(gpu, len)?;
+        gpu.stream.memset_zeros(&mut buffer.0)?;
+        Ok(buffer)
     }
 
     pub(crate) fn from_slice(gpu: &Gpu, values: &[T]) -> Result<Self> {
@@ -447,10 +445,9 @@ impl<T: DeviceRepr> Buffer<T> {
     /// Copies the values in `range` to a new GPU buffer.
     pub(crate) fn part(&self, range: Range<usize>) -> Result<Self> {
         let stream = self.0.stream();
-        // SAFETY: the copy below initializes the whole allocation.
-        let mut part = unsafe { stream.alloc(range.len()) }?;
-        stream.memcpy_dtod(&self.0.slice(range), &mut part)?;
-        Ok(Self(part))
+        let mut part = Self::on_stream(stream, range.len())?;
+        stream.memcpy_dtod(&self.0.slice(range), &mut part.0)?;
+        Ok(part)
     }
 
     /// The GPU address of the element at `index`.

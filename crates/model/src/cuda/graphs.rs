@@ -22,9 +22,10 @@ pub(super) type Key = (Step, u64, bool);
 /// The CUDA graphs that have been captured, by decode step.
 #[derive(Debug, Default)]
 pub(super) struct CudaGraphCache {
-    captured: HashMap<Key, Graph>,
-    /// Whether a capture has failed. From then on, steps with a new shape run eagerly.
-    failed: bool,
+    /// A step whose capture has failed has no graph, and runs eagerly. Other steps still get one,
+    /// because the cause may be one matmul's shape, or a brief shortage of memory.
+    captured: HashMap<Key, Option<Graph>>,
+    has_warned: bool,
 }
 
 impl CudaGraphCache {
@@ -42,28 +43,29 @@ impl CudaGraphCache {
         key: Key,
         mut launch: impl FnMut(&'a Gpu) -> Result<()>,
     ) -> Result<()> {
-        if let Some(graph) = self.captured.get(&key) {
-            return gpu.replay(graph);
+        match self.captured.get(&key) {
+            Some(Some(graph)) => return gpu.replay(graph),
+            Some(None) => return launch(gpu),
+            None => launch(gpu)?,
         }
-        launch(gpu)?;
-        if self.failed || !gpu.uses_graphs() {
+        if !gpu.uses_graphs() {
             return Ok(());
         }
-        match capture_gpu.capture(|| launch(capture_gpu)) {
-            Ok(graph) => {
-                if self.captured.len() >= MAX_GRAPHS {
-                    self.captured.clear();
-                }
-                self.captured.insert(key, graph);
-            }
-            Err(error) => {
-                self.failed = true;
-                tracing::warn!(
-                    "CUDA graph capture failed, so decoding continues without CUDA graphs, \
-                     which is slower for small batches: {error}"
-                );
-            }
+
+        let graph = capture_gpu.capture(|| launch(capture_gpu));
+        if let Err(error) = &graph
+            && !self.has_warned
+        {
+            self.has_warned = true;
+            tracing::warn!(
+                "CUDA graph capture failed, so such decoding steps run without a CUDA graph, \
+                 which is slower for small batches: {error}"
+            );
         }
+        if self.captured.len() >= MAX_GRAPHS {
+            self.captured.clear();
+        }
+        self.captured.insert(key, graph.ok());
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use cudarc::driver::{DriverError, result, sys};
 
 use super::gpu::{Buffer, Gpu};
-use tina_model_files::Result;
+use tina_model_files::{ModelError, Result};
 
 /// A reserved range of virtual addresses, of which only the start is backed by physical memory.
 #[derive(Debug)]
@@ -35,6 +35,13 @@ impl GrowingMemory {
         if !gpu.has_virtual_memory()? {
             return Self::fixed(gpu, bytes);
         }
+        match Self::reserve(gpu, bytes) {
+            Err(error) if is_unsupported(&error) => Self::instead_of_mapping(gpu, bytes),
+            other => other,
+        }
+    }
+
+    fn reserve(gpu: &Arc<Gpu>, bytes: usize) -> Result<Self> {
         // `stream()` is called for its side effect of binding the GPU's context to this thread.
         gpu.stream()?;
         let (mut start, mut granularity) = (0, 0);
@@ -85,15 +92,34 @@ impl GrowingMemory {
         })
     }
 
+    fn instead_of_mapping(gpu: &Arc<Gpu>, bytes: usize) -> Result<Self> {
+        gpu.warn_once(format!(
+            "cuda:{} refuses to map memory, so the KV cache has a fixed size of at most half of the free memory",
+            gpu.ordinal()
+        ));
+        Self::fixed(gpu, bytes)
+    }
+
     /// Adds at least `bytes` of memory, filled with zeros.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<()> {
+        match self.add_piece(bytes) {
+            // There is no data yet, so the address may still change.
+            Err(error) if is_unsupported(&error) && self.pieces.is_empty() => {
+                *self = Self::instead_of_mapping(&self.gpu, self.reserved)?;
+                self.add_piece(bytes)
+            }
+            other => other,
+        }
+    }
+
+    fn add_piece(&mut self, bytes: usize) -> Result<()> {
         let bytes = bytes.next_multiple_of(self.granularity);
         let end = self.start + self.bytes() as u64;
         if self.bytes() + bytes > self.reserved {
             return Err(DriverError(sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY).into());
         }
         if self.fixed.is_none() {
-            self.map(end, bytes)?;
+            self.gpu.retry_if_out_of_memory(|| self.map(end, bytes))?;
         }
         self.pieces.push(bytes);
         self.gpu.zero(end, bytes)
@@ -123,7 +149,7 @@ impl GrowingMemory {
         Ok(())
     }
 
-    /// The address of the first byte, which never changes.
+    /// The address of the first byte, which never changes while there is data.
     pub(super) fn start(&self) -> u64 {
         self.start
     }
@@ -174,6 +200,17 @@ impl Drop for GrowingMemory {
         let freed = self.free();
         self.gpu.keep_error(freed);
     }
+}
+
+/// Whether the driver refuses virtual memory management, although the GPU's attributes promise it.
+fn is_unsupported(error: &ModelError) -> bool {
+    use sys::CUresult::{CUDA_ERROR_NOT_PERMITTED, CUDA_ERROR_NOT_SUPPORTED};
+    matches!(
+        error,
+        ModelError::Gpu(DriverError(
+            CUDA_ERROR_NOT_SUPPORTED | CUDA_ERROR_NOT_PERMITTED
+        ))
+    )
 }
 
 /// The CUDA allocation properties for ordinary device memory on this GPU.

@@ -1,23 +1,20 @@
 //! Matmuls (GEMM) `y = x Wᵀ` with cuBLASLt, in bf16 with f32 accumulation. The backward pass also
 //! uses transposed operands.
 //!
-//! cuBLASLt is column-major, so it computes `yᵀ = W xᵀ`. The chosen algorithm is cached for each
-//! shape.
+//! Each shape uses the first of the heuristic's algorithms that runs, because one that passes
+//! cuBLASLt's check may still fail. That choice is cached.
 
-use std::{
-    collections::{HashMap, hash_map::Entry},
-    ffi::c_void,
-};
-
-use cudarc::cublaslt::{result::CublasError, sys};
+use std::collections::HashMap;
 
 use half::bf16;
+use tracing::{debug, warn};
 
 use super::{
-    MATMUL, cublaslt as result,
+    MATMUL,
     gpu::{Buffer, Gpu, resize_buffer},
+    matmul_descriptor::{Algorithm, Handle, MatmulDescriptor, WORKSPACE},
 };
-use tina_model_files::Result;
+use tina_model_files::{ModelError, Result};
 
 /// The dtype of a matmul's output, and whether the result is accumulated into it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -54,6 +51,12 @@ pub(super) struct MatmulShape {
     pub(super) out: OutputMode,
 }
 
+impl MatmulShape {
+    fn with_rows(self, rows: usize) -> Self {
+        Self { rows, ..self }
+    }
+}
+
 /// The GPU addresses of a matmul's matrices.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MatmulOperands {
@@ -78,6 +81,18 @@ impl MatmulOperands {
             y,
         }
     }
+
+    /// Skips the first `rows` rows of x and y. x must not be transposed.
+    fn skip_rows(self, shape: MatmulShape, rows: usize) -> Self {
+        let [_, x_stride, y_stride] = shape.strides;
+        let y_offset = (rows * y_stride * shape.out.size()) as u64;
+        Self {
+            x: self.x + (rows * x_stride * size_of::<bf16>()) as u64,
+            residual: self.residual + y_offset,
+            y: self.y + y_offset,
+            ..self
+        }
+    }
 }
 
 /// The maximum number of cached matmul plans. A limit is needed because training passes can have
@@ -91,8 +106,11 @@ const TYPICAL_ROWS: usize = 256;
 /// When an algorithm is chosen, large row counts are rounded up to a multiple of `ROW_BUCKET`.
 /// Otherwise almost every pass would query cuBLASLt's heuristic.
 const ROW_BUCKET: usize = 128;
-/// The workspace size in bytes, for shapes that have no algorithm without a workspace.
-const WORKSPACE: usize = 32 << 20;
+/// For one row, the heuristic may choose a matrix-vector kernel, which sums in another order.
+const MIN_QUERIED_ROWS: usize = 2;
+/// cuBLASLt has one error for a kernel that can't run and for one that it has no memory to load. With
+/// this much free memory, it is the former.
+const AMPLE_FREE_BYTES: usize = 1 << 30;
 /// On GPUs with these compute capabilities, all cuBLASLt algorithms accumulate in the same order.
 /// On other GPUs an algorithm may split the reduction within a thread block.
 const ONE_ORDER: [(i32, i32); 2] = [(9, 0), (10, 0)];
@@ -100,11 +118,14 @@ const ONE_ORDER: [(i32, i32); 2] = [(9, 0), (10, 0)];
 /// A cuBLASLt handle with a cache of matmul plans.
 #[derive(Debug)]
 pub(super) struct Matmuls {
-    handle: sys::cublasLtHandle_t,
-    plans: HashMap<MatmulShape, MatmulPlan>,
-    /// Algorithms that are shared across row counts, keyed by the shape for which they were chosen.
-    algorithms: HashMap<MatmulShape, Algorithm>,
+    handle: Handle,
+    plans: HashMap<MatmulShape, Plan>,
+    /// The heuristic's answers, which matmuls of several row counts share.
+    candidates: HashMap<Query, Vec<Algorithm>>,
+    /// The algorithm that has run first with each weight matrix, keyed by its typical shape.
+    first_algorithms: HashMap<MatmulShape, Algorithm>,
     one_order: bool,
+    has_logged_failure: bool,
     /// The buffer into which a quantized matrix is dequantized to bf16.
     pub(super) dequantized: Option<Buffer<bf16>>,
     /// cuBLASLt's scratch memory. It is allocated only once, because CUDA graphs capture its
@@ -112,21 +133,25 @@ pub(super) struct Matmuls {
     workspace: Option<Buffer<u8>>,
 }
 
-// SAFETY: cuBLASLt handles and descriptors aren't tied to a thread, and this struct owns them.
-unsafe impl Send for Matmuls {}
-
 #[derive(Debug)]
-struct MatmulPlan {
-    descriptor: sys::cublasLtMatmulDesc_t,
-    /// The layouts of W, x and y.
-    layouts: [sys::cublasLtMatrixLayout_t; 3],
-    algorithm: Algorithm,
+enum Plan {
+    Whole(Launch),
+    /// The weight matrix's algorithm fails for so many rows, so it gets [`TYPICAL_ROWS`] at a time.
+    Chunked,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Algorithm {
-    number: sys::cublasLtMatmulAlgo_t,
-    /// The workspace size that the algorithm needs, in bytes.
+#[derive(Debug)]
+struct Launch {
+    descriptor: MatmulDescriptor,
+    algorithm: Algorithm,
+    /// The workspace's address, or 0 if the algorithm needs none.
+    workspace: u64,
+}
+
+/// A question to cuBLASLt's heuristic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Query {
+    shape: MatmulShape,
     workspace: usize,
 }
 
@@ -134,10 +159,12 @@ impl Matmuls {
     pub(super) fn new(gpu: &Gpu) -> Result<Self> {
         gpu.stream()?;
         Ok(Self {
-            handle: result::create_handle()?,
+            handle: gpu.retry_if_out_of_memory(Handle::new)?,
             plans: HashMap::new(),
-            algorithms: HashMap::new(),
+            candidates: HashMap::new(),
+            first_algorithms: HashMap::new(),
             one_order: ONE_ORDER.contains(&gpu.capability()?),
+            has_logged_failure: false,
             dequantized: None,
             workspace: None,
         })
@@ -149,6 +176,9 @@ impl Matmuls {
         if self.plans.len() >= MAX_PLANS {
             self.plans.clear();
         }
+        if self.candidates.len() >= MAX_PLANS {
+            self.candidates.clear();
+        }
     }
 
     pub(super) fn run(
@@ -157,266 +187,210 @@ impl Matmuls {
         shape: MatmulShape,
         operands: MatmulOperands,
     ) -> Result<()> {
-        let stream = gpu.stream()?.cu_stream();
-        if !self.plans.contains_key(&shape) {
-            let plan = self.plan(shape)?;
-            self.plans.insert(shape, plan);
+        let launched = match self.plans.get(&shape) {
+            None => return self.choose_and_run(gpu, shape, operands),
+            Some(Plan::Chunked) => return self.run_chunks(gpu, shape, operands, 0),
+            Some(Plan::Whole(launch)) => self.launch(gpu, launch, operands),
+        };
+        match launched {
+            // Only the capture fails then. A graph with another algorithm would have other bits than
+            // the eager pass.
+            Err(error) if gpu.is_capturing()? => Err(error),
+            Err(error) if is_fault_of_algorithm(gpu, &error) => {
+                self.choose_and_run(gpu, shape, operands)
+            }
+            other => other,
         }
-        let plan = &self.plans[&shape];
-        let workspace = match plan.algorithm.workspace {
-            0 => 0,
-            _ => resize_buffer(gpu, &mut self.workspace, WORKSPACE)?,
-        };
-        let adds = matches!(
-            shape.out,
-            OutputMode::AccumulateF32 | OutputMode::AccumulateBf16
-        );
-        let beta = if adds { 1f32 } else { 0.0 };
-        let c = if adds { operands.residual } else { operands.y };
-        let number = |x: &f32| std::ptr::from_ref(x).cast::<c_void>();
-        let [w_layout, x_layout, y_layout] = plan.layouts;
-        // SAFETY: the plan's layouts describe the operands, whose addresses point into live
-        // `Buffer`s, and the workspace is as large as the algorithm needs.
-        let launched = unsafe {
-            result::matmul(
-                self.handle,
-                plan.descriptor,
-                number(&operands.scale),
-                operands.w as *const c_void,
-                w_layout,
-                operands.x as *const c_void,
-                x_layout,
-                number(&beta),
-                c as *const c_void,
-                y_layout,
-                operands.y as *mut c_void,
-                y_layout,
-                &plan.algorithm.number,
-                workspace as *mut c_void,
-                plan.algorithm.workspace,
-                stream.cast(),
-            )
-        };
+    }
+
+    /// Computes the rows from `start` on, [`TYPICAL_ROWS`] at a time.
+    fn run_chunks(
+        &mut self,
+        gpu: &Gpu,
+        shape: MatmulShape,
+        operands: MatmulOperands,
+        start: usize,
+    ) -> Result<()> {
+        for first in (start..shape.rows).step_by(TYPICAL_ROWS) {
+            let chunk = shape.with_rows(TYPICAL_ROWS.min(shape.rows - first));
+            self.run(gpu, chunk, operands.skip_rows(shape, first))?;
+        }
+        Ok(())
+    }
+
+    fn launch(&self, gpu: &Gpu, launch: &Launch, operands: MatmulOperands) -> Result<()> {
+        let stream = gpu.stream()?;
+        let Launch {
+            descriptor,
+            algorithm,
+            workspace,
+        } = launch;
+        let launched = gpu.retry_if_out_of_memory(|| {
+            descriptor.launch(&self.handle, stream, *algorithm, *workspace, operands)
+        });
         if launched.is_err() {
             // cuBLASLt has one error for too little memory and for the fault of an earlier kernel.
             // Only the driver can tell them apart.
             gpu.finish_launch(MATMUL, gpu.check_for_fault())?;
         }
-        gpu.finish_launch(MATMUL, launched.map_err(Into::into))
+        gpu.finish_launch(MATMUL, launched)
     }
 
-    /// Creates the cuBLASLt plan (layouts and algorithm) for a matmul shape. On GPUs where
-    /// algorithms differ in their accumulation order, all forward matmuls with one weight matrix
-    /// use the same algorithm, for batch invariance. All other matmuls share an algorithm with
-    /// matmuls of a similar token count, even if tokens are the dimension that is summed over.
-    fn plan(&mut self, shape: MatmulShape) -> Result<MatmulPlan> {
-        let mut plan = MatmulPlan::lay_out(shape)?;
-        let is_forward = shape.transposed == [false; 2];
-        let rows = if is_forward && !self.one_order {
-            TYPICAL_ROWS
-        } else if shape.rows > TYPICAL_ROWS {
-            shape.rows.next_multiple_of(ROW_BUCKET)
-        } else {
-            shape.rows
-        };
-        let bucket = if shape.transposed[1] {
-            let in_features = shape.in_features.next_multiple_of(ROW_BUCKET);
-            MatmulShape {
-                in_features,
-                ..shape
-            }
-        } else {
-            MatmulShape { rows, ..shape }
-        };
-        if bucket != shape {
-            let algorithm = match self.algorithms.entry(bucket) {
-                Entry::Occupied(algorithm) => *algorithm.get(),
-                Entry::Vacant(place) => {
-                    *place.insert(MatmulPlan::lay_out(bucket)?.choose(self.handle)?)
+    /// Runs a matmul with the first algorithm that works, and caches its plan.
+    fn choose_and_run(
+        &mut self,
+        gpu: &Gpu,
+        shape: MatmulShape,
+        operands: MatmulOperands,
+    ) -> Result<()> {
+        // The heuristic needs the context, and the thread may not have used this GPU yet.
+        gpu.stream()?;
+        let may_chunk = self.needs_one_algorithm(shape) && shape.rows > TYPICAL_ROWS;
+        let mut tried = Vec::new();
+        for query in self.queries(shape) {
+            for algorithm in self.candidates(query)? {
+                if tried.contains(&algorithm) {
+                    continue;
                 }
-            };
-            if plan.accepts(self.handle, &algorithm) {
-                plan.algorithm = algorithm;
-                return Ok(plan);
+                tried.push(algorithm);
+
+                if self.try_algorithm(gpu, shape, operands, algorithm)? {
+                    return Ok(());
+                }
+                let chunk = shape.with_rows(TYPICAL_ROWS);
+                if may_chunk && self.try_algorithm(gpu, chunk, operands, algorithm)? {
+                    self.plans.insert(shape, Plan::Chunked);
+                    return self.run_chunks(gpu, shape, operands, TYPICAL_ROWS);
+                }
             }
         }
-        plan.algorithm = plan.choose(self.handle)?;
-        Ok(plan)
+        Err(ModelError::Other(format!(
+            "cuda:{}: none of cuBLASLt's {} algorithms runs a matmul of {} rows, {} inputs and {} outputs. \
+             Install a newer cuBLASLt, or use PyTorch with `--set model.backend=torch`",
+            gpu.ordinal(),
+            tried.len(),
+            shape.rows,
+            shape.in_features,
+            shape.out_features
+        )))
     }
-}
 
-impl MatmulPlan {
-    /// Creates the descriptor and matrix layouts of a matmul, without choosing an algorithm.
-    fn lay_out(shape: MatmulShape) -> Result<Self> {
-        use sys::{
-            cublasLtMatmulDescAttributes_t::{
-                CUBLASLT_MATMUL_DESC_TRANSA, CUBLASLT_MATMUL_DESC_TRANSB,
-            },
-            cudaDataType_t::{CUDA_R_16BF, CUDA_R_32F},
+    /// Whether batch invariance needs one algorithm for all row counts of this weight matrix.
+    fn needs_one_algorithm(&self, shape: MatmulShape) -> bool {
+        shape.transposed == [false; 2] && !self.one_order
+    }
+
+    /// Lists where to look for an algorithm, in order. Unless a matmul needs the algorithm of its
+    /// weight matrix, it shares one with matmuls of a similar token count, even if tokens are the
+    /// dimension that is summed over.
+    fn queries(&self, shape: MatmulShape) -> Vec<Query> {
+        let exact = shape.with_rows(shape.rows.max(MIN_QUERIED_ROWS));
+        let typical = shape.with_rows(TYPICAL_ROWS);
+        let shapes = if shape.transposed[1] {
+            let in_features = shape.in_features.next_multiple_of(ROW_BUCKET);
+            vec![
+                MatmulShape {
+                    in_features,
+                    ..exact
+                },
+                exact,
+            ]
+        } else if self.needs_one_algorithm(shape) {
+            vec![typical, exact]
+        } else if shape.rows > TYPICAL_ROWS {
+            let bucket = shape.with_rows(shape.rows.next_multiple_of(ROW_BUCKET));
+            vec![bucket, exact, typical]
+        } else {
+            vec![exact, typical]
         };
-        let MatmulShape {
-            rows,
-            in_features,
-            out_features,
-            ..
-        } = shape;
-        let (strides, transposed) = (shape.strides, shape.transposed);
-        let layout = |kind, rows: usize, columns: usize, stride: usize| {
-            result::create_matrix_layout(kind, rows as u64, columns as u64, stride as i64)
+
+        let mut queries = Vec::new();
+        for shape in shapes {
+            queries.extend([WORKSPACE, 0].map(|workspace| Query { shape, workspace }));
+        }
+        queries
+    }
+
+    fn candidates(&mut self, query: Query) -> Result<Vec<Algorithm>> {
+        if let Some(known) = self.candidates.get(&query) {
+            return Ok(known.clone());
+        }
+        let descriptor = MatmulDescriptor::new(query.shape)?;
+        let found = descriptor.find_algorithms(&self.handle, query.workspace)?;
+        self.candidates.insert(query, found.clone());
+        Ok(found)
+    }
+
+    /// Returns whether the matmul has run, and then caches its plan. An algorithm without split-K
+    /// that fails to launch has written nothing, so the next one can take the same operands.
+    fn try_algorithm(
+        &mut self,
+        gpu: &Gpu,
+        shape: MatmulShape,
+        operands: MatmulOperands,
+        algorithm: Algorithm,
+    ) -> Result<bool> {
+        let descriptor = MatmulDescriptor::new(shape)?;
+        let workspace = match descriptor.check(&self.handle, algorithm) {
+            None => return Ok(false),
+            Some(0) => 0,
+            Some(_) => resize_buffer(gpu, &mut self.workspace, WORKSPACE)?,
         };
-        let y_layout = match shape.out {
-            OutputMode::Bf16 | OutputMode::AccumulateBf16 => CUDA_R_16BF,
-            OutputMode::F32 | OutputMode::AccumulateF32 => CUDA_R_32F,
-        };
-        let factor = |rows: usize, transposed: bool, stride: usize| {
-            let [rows, columns] = if transposed {
-                [rows, in_features]
-            } else {
-                [in_features, rows]
-            };
-            layout(CUDA_R_16BF, rows, columns, stride)
-        };
-        let descriptor =
-            result::create_matmul_desc(sys::cublasComputeType_t::CUBLAS_COMPUTE_32F, CUDA_R_32F)?;
-        let plan = Self {
+        let launch = Launch {
             descriptor,
-            layouts: [
-                factor(out_features, transposed[0], strides[0])?,
-                factor(rows, transposed[1], strides[1])?,
-                layout(y_layout, out_features, rows, strides[2])?,
-            ],
-            algorithm: Algorithm::from(&empty_heuristic()),
+            algorithm,
+            workspace,
         };
-        for (attribute, value) in [
-            (CUBLASLT_MATMUL_DESC_TRANSA, &u32::from(!transposed[0])),
-            (CUBLASLT_MATMUL_DESC_TRANSB, &u32::from(transposed[1])),
-        ] {
-            let value = std::ptr::from_ref(value).cast::<c_void>();
-            // SAFETY: the descriptor is live, and both attributes are 4-byte integers, as `value`
-            // is.
-            unsafe { result::set_matmul_desc_attribute(descriptor, attribute, value, 4) }?;
-        }
-        Ok(plan)
-    }
-
-    /// Whether an algorithm that was chosen for another row count supports this matmul with the
-    /// same workspace.
-    fn accepts(&self, handle: sys::cublasLtHandle_t, algorithm: &Algorithm) -> bool {
-        let [w_layout, x_layout, y_layout] = self.layouts;
-        let mut found = empty_heuristic();
-        // SAFETY: the descriptor and layouts are live, and the call writes only one result, to
-        // `found`.
-        let checked = unsafe {
-            result::check_algorithm(
-                handle,
-                self.descriptor,
-                w_layout,
-                x_layout,
-                y_layout,
-                y_layout,
-                &algorithm.number,
-                &mut found,
-            )
-        };
-        checked.is_ok() && found.workspaceSize <= algorithm.workspace
-    }
-
-    /// Chooses an algorithm without split-K, and if possible without a workspace.
-    fn choose(&self, handle: sys::cublasLtHandle_t) -> Result<Algorithm, CublasError> {
-        self.choose_within(handle, 0)
-            .or_else(|_| self.choose_within(handle, WORKSPACE))
-    }
-
-    /// Chooses the best algorithm that needs at most `workspace` bytes.
-    fn choose_within(
-        &self,
-        handle: sys::cublasLtHandle_t,
-        workspace: usize,
-    ) -> Result<Algorithm, CublasError> {
-        use sys::cublasLtMatmulPreferenceAttributes_t::{
-            CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_A_BYTES,
-            CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_B_BYTES, CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_C_BYTES,
-            CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_D_BYTES, CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK,
-        };
-        let workspace = workspace as u64;
-        // Submatrices start at multiples of 8 columns, so only 16-byte alignment is guaranteed.
-        let preferences = [
-            (CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, workspace, 8),
-            (CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, 0, 4),
-            (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_A_BYTES, 16, 4),
-            (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_B_BYTES, 16, 4),
-            (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_C_BYTES, 16, 4),
-            (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_D_BYTES, 16, 4),
-        ];
-        let (mut choice, mut count) = (empty_heuristic(), 0);
-        let [w_layout, x_layout, y_layout] = self.layouts;
-        // SAFETY: each attribute has the given size (on little-endian machines the first 4 bytes of
-        // a `u64` are its `u32` value), `choice` has room for the one result, and `preference`
-        // isn't used after it is destroyed.
-        unsafe {
-            let preference = result::create_matmul_pref()?;
-            let configured = preferences.iter().try_for_each(|(attribute, value, size)| {
-                let value = std::ptr::from_ref(value).cast::<c_void>();
-                result::set_matmul_pref_attribute(preference, *attribute, value, *size)
-            });
-            let found = configured.and_then(|()| {
-                result::find_algorithms(
-                    handle,
-                    self.descriptor,
-                    w_layout,
-                    x_layout,
-                    y_layout,
-                    y_layout,
-                    preference,
-                    1,
-                    &mut choice,
-                    &mut count,
-                )
-            });
-            result::destroy_matmul_pref(preference)?;
-            found?;
-        }
-        // If no algorithm was found, `choice` still has the error state from `empty_heuristic`.
-        choice.state.result()?;
-        Ok(Algorithm::from(&choice))
-    }
-}
-
-impl From<&sys::cublasLtMatmulHeuristicResult_t> for Algorithm {
-    fn from(heuristic: &sys::cublasLtMatmulHeuristicResult_t) -> Self {
-        Self {
-            number: heuristic.algo,
-            workspace: heuristic.workspaceSize,
-        }
-    }
-}
-
-/// Creates a heuristic result in the state "not supported", for cuBLASLt to overwrite.
-fn empty_heuristic() -> sys::cublasLtMatmulHeuristicResult_t {
-    sys::cublasLtMatmulHeuristicResult_t {
-        algo: sys::cublasLtMatmulAlgo_t { data: [0; 8] },
-        workspaceSize: 0,
-        state: sys::cublasStatus_t::CUBLAS_STATUS_NOT_SUPPORTED,
-        wavesCount: 0.0,
-        reserved: [0; 4],
-    }
-}
-
-impl Drop for MatmulPlan {
-    fn drop(&mut self) {
-        // SAFETY: the plan owns its descriptor and layouts, and destroys each of them once.
-        unsafe {
-            let _ = result::destroy_matmul_desc(self.descriptor);
-            for layout in self.layouts {
-                let _ = result::destroy_matrix_layout(layout);
+        match self.launch(gpu, &launch, operands) {
+            Ok(()) => {
+                self.check_batch_invariance(gpu, shape, algorithm);
+                self.plans.insert(shape, Plan::Whole(launch));
+                Ok(true)
             }
+            Err(error) if is_fault_of_algorithm(gpu, &error) => {
+                self.log_failure(shape, &error);
+                Ok(false)
+            }
+            Err(error) => Err(error),
         }
+    }
+
+    /// Warns only once, because every new row count may meet the same failure.
+    fn log_failure(&mut self, shape: MatmulShape, error: &ModelError) {
+        const TEXT: &str = "a cuBLASLt algorithm failed when it ran; trying another";
+        if self.has_logged_failure {
+            debug!(?shape, ?error, "{TEXT}");
+        } else {
+            warn!(?shape, ?error, "{TEXT}");
+        }
+        self.has_logged_failure = true;
+    }
+
+    /// Warns once if a weight matrix has needed different algorithms for different row counts.
+    fn check_batch_invariance(&mut self, gpu: &Gpu, shape: MatmulShape, algorithm: Algorithm) {
+        if !self.needs_one_algorithm(shape) {
+            return;
+        }
+        let first = self.first_algorithms.entry(shape.with_rows(TYPICAL_ROWS));
+        if *first.or_insert(algorithm) == algorithm {
+            return;
+        }
+        gpu.warn_once(format!(
+            "on cuda:{}, cuBLASLt needs different algorithms for different batch sizes, so results may \
+             not be batch-invariant, or reproducible bit for bit. A newer cuBLASLt may help",
+            gpu.ordinal()
+        ));
     }
 }
 
-impl Drop for Matmuls {
-    fn drop(&mut self) {
-        // SAFETY: this struct owns the handle, which is never used after this call.
-        let _ = unsafe { result::destroy_handle(self.handle) };
+/// Whether another algorithm may succeed. A shortage of memory must not change the algorithm, because
+/// the bits would then depend on other programs.
+fn is_fault_of_algorithm(gpu: &Gpu, error: &ModelError) -> bool {
+    if !matches!(error, ModelError::Matmul(_)) {
+        return false;
     }
+    !error.is_out_of_memory()
+        || gpu
+            .free_bytes()
+            .is_some_and(|free| free >= AMPLE_FREE_BYTES)
 }

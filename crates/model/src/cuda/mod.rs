@@ -3,9 +3,10 @@
 //!
 //! - `gpu`: the device, its memory and kernel launches; `libraries`: finds the driver and cuBLASLt;
 //!   `cublaslt`: bindings
+//! - `context`: opens a GPU that may be exclusive or busy; `pool`: gets freed memory back
 //! - `dispatch`: the fallbacks that the self-test can choose; `switches`: forcing them
 //! - `weights`: frozen weights with fused LoRA; `quantized`: block-quantized weights
-//! - `matmul`: matmuls with cuBLASLt
+//! - `matmul`: chooses cuBLASLt's algorithms; `matmul_descriptor`: the calls for one shape
 //! - `pages`: the paged KV cache; `growing`: its memory, which grows in place
 //! - `sampling`: prefill and decode passes; `token_sampling`: samples tokens from logits;
 //!   `workspace`: the buffers of a pass; `graphs`: CUDA graphs for decode steps
@@ -24,6 +25,8 @@
 
 mod backend;
 pub(crate) mod backward;
+#[allow(unsafe_code, reason = "the driver is C")]
+mod context;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod cublaslt;
 mod dispatch;
@@ -40,12 +43,15 @@ mod libraries;
 mod linear_backward;
 mod load;
 mod machine_code;
-#[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod matmul;
+#[allow(unsafe_code, reason = "cuBLASLt is C")]
+mod matmul_descriptor;
 mod memory;
 mod mixers;
 mod packed;
 mod pages;
+#[allow(unsafe_code, reason = "the driver is C")]
+mod pool;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 mod quantized;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]

@@ -321,6 +321,11 @@ impl CudaModel {
         }
     }
 
+    /// Allocates the memory that the next training passes share.
+    pub(crate) fn reserve_training_memory(&self, bytes: usize) -> Result<()> {
+        Lease::new(&self.gpu, &lock(&self.state).spare, bytes).map(drop)
+    }
+
     /// Frees the buffers that the last training pass cached for the next one.
     pub(crate) fn free_training_memory(&self) {
         let state = &mut *lock(&self.state);

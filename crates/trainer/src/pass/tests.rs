@@ -150,6 +150,67 @@ fn a_larger_gpu_gets_larger_passes() -> Result<(), String> {
     })
 }
 
+/// Returns a micro-batch of half the size.
+fn half(pass: &Pass) -> Pass {
+    let [first, _] = pass.halves().unwrap();
+    first
+}
+
+/// Returns the GPU memory that stays allocated after each micro-batch of a step.
+fn held_after_each(decoder: &Decoder, passes: &[Pass], memory: Option<usize>) -> Vec<usize> {
+    let adapter = Adapter::random(4, decoder.config(), 3).unwrap();
+    let model = RankModel {
+        updates: &tina_model::Updates::default(),
+        decoder,
+        adapter: Some(&adapter),
+        memory,
+        grammars: None,
+    };
+    let computation = Computation::Gradient(LossSettings::new(Loss::PPO));
+    let runner = PassRunner::new(computation, model, passes.iter(), passes.len());
+    let mut held = Vec::new();
+    let root = ranks::Node::root(passes.len()).unwrap();
+    let summed = runner.sum(root, &mut |runner, index| {
+        runner.run(&passes[index])?;
+        held.push(decoder.gpu_bytes().unwrap() - decoder.available_bytes().unwrap());
+        Ok(Gradients::default())
+    });
+    summed.unwrap();
+    held
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_step_allocates_once_for_its_largest_pass() -> Result<(), String> {
+    with_gpu(|| {
+        let decoder = decoder();
+        let large = half(&pass());
+        let passes = [half(&large), large];
+        // A limit of 0 checkpoints every layer.
+        for memory in [None, Some(0)] {
+            let held = held_after_each(&decoder, &passes, memory);
+            assert_eq!(held[0], held[1], "{memory:?}");
+        }
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn memory_that_is_kept_for_a_larger_pass_does_not_divide_a_smaller_one() -> Result<(), String> {
+    with_gpu_of(32, || {
+        let (decoder, pass) = (decoder(), half(&pass()));
+        let adapter = Adapter::random(4, decoder.config(), 3).unwrap();
+        let computer = computer(&decoder, &adapter, &pass);
+        let gradient = || computer.run(&pass).unwrap().0.to_values().unwrap();
+        let expected = gradient();
+
+        decoder.free_training_memory();
+        let free = decoder.available_bytes().unwrap();
+        decoder.reserve_training_memory(free).unwrap();
+        assert!(gradient() == expected);
+    })
+}
+
 /// Gradients are accumulated on the GPU in tree order, and only the total is copied to the host.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]

@@ -135,7 +135,7 @@ impl<'a> PassRunner<'a> {
     /// Sums the gradients of a node's micro-batches. `leaf` computes one with the runner that it gets.
     ///
     /// This is the only part of an update that occupies the device, so sampling pauses just for it.
-    pub(super) fn sum(
+    pub(crate) fn sum(
         mut self,
         node: Node,
         leaf: &mut dyn FnMut(&Self, usize) -> Result<Gradients, TrainError>,
@@ -146,14 +146,17 @@ impl<'a> PassRunner<'a> {
         // The KV cache must not grow from when free memory is measured until the buffers are freed.
         let _pause = updates.pause_sampling();
         let _buffers = TrainingBuffers(decoder);
-        if self.computation.has_gradient() {
+        if let Computation::Gradient(settings) = self.computation {
             self.model.memory = step_limit(decoder, self.model.memory);
+            if node.passes().len() > 1 {
+                self.computer(&settings)?.reserve_memory()?;
+            }
         }
         fold(node, &mut |pass| leaf(&self, pass), &mut join)
     }
 
     /// Computes one micro-batch. Without a backward pass, the gradient is empty.
-    pub(super) fn run(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
+    pub(crate) fn run(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
         let model = &self.model;
         let outcome = match &self.computation {
             Computation::Gradient(settings) => return self.computer(settings)?.run(pass),
