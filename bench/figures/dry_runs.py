@@ -1,22 +1,19 @@
 """Runs the paper's configs on emulated GPUs, and compares the forecast, for docs/paper.md and docs/dry-run.md."""
 
 import json
-import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from itertools import product
 from typing import Any
 
-from experiments import ROOT, Experiment, set_options
+from experiments import Experiment, set_options
 from tables import Table
 
 DATASET = "deepscaler.jsonl"
 PAPER_MODEL = "DeepSeek-R1-Distill-Qwen-1.5B"
 TWO_GPUS = "deploy/two-gpus.toml"
 RECIPE = "deploy/recipes/open_rs2.toml"
-MODELS = ["Qwen2.5-0.5B", PAPER_MODEL, "Qwen2.5-3B"]
-# The host is mostly idle beside slow cards, so two of their runs can share it.
-CONCURRENT_RUNS = {"L40S": 2, "H100": 1}
+FORECAST_CASES = [("Qwen2.5-0.5B", "L40S"), (PAPER_MODEL, "L40S"), (PAPER_MODEL, "H100")]
+CONCURRENT_RUNS = 2
 STALENESSES = [0, 4]
 MAX_ERROR = 0.15
 HOST_WAITS = ["between_passes", "all_gpus_idle", "own_process_busy"]
@@ -52,6 +49,7 @@ def summary(report: dict[str, Any]) -> dict[str, str]:
         "the host's CPU time for an update, s": f"{of_host('update_cpu_seconds'):.1f}",
         "peak memory of a GPU, GB": f"{max(gpu['peak_bytes'] for gpu in gpus) / 1e9:.1f}",
         "a step, modelled s": f"{report['step_seconds']:.1f}",
+        "its forecast, s": f"{report['forecast']['step_seconds']:.1f}",
         f"{report['run_steps']} steps, modelled": f"{report['run_hours']:.1f} hours, ${report['run_usd']:.2f}",
     }
 
@@ -65,26 +63,27 @@ def measure_cost(experiment: Experiment) -> Table:
 
 
 def compare(experiment: Experiment, model: str, card: str, staleness: int) -> tuple[float, float]:
-    """Returns the seconds per step of the dry run, and of `tina check`."""
-    arguments = [str(ROOT / TWO_GPUS), f"--gpu={card}", f"--set=algorithm.max_staleness={staleness}"]
-    report = dry_run(experiment, f"{model}-{card}-{staleness}", [*arguments, f"--model={model}"])
+    """Returns the busier GPU's seconds per step in the dry run, and in the forecast.
 
-    options = set_options({"model.source": report["model_source"], "data.require_reasoning": "false"})
-    output = experiment.timed("check", *arguments, *data_options(experiment), *options).output
-    return report["step_seconds"], float(re.findall(r"^per step (\S+) s", output, re.MULTILINE)[0])
+    The waits for the host are left out, so that the machine needn't be idle.
+    """
+    arguments = [TWO_GPUS, f"--model={model}", f"--gpu={card}", f"--set=algorithm.max_staleness={staleness}"]
+    report = dry_run(experiment, f"{model}-{card}-{staleness}", arguments)
+    busy = max(sum(gpu["busy_seconds"].values()) for gpu in report["gpus"])
+    forecast = report["forecast"]
+    return busy, forecast["sampling_seconds"] + forecast["training_seconds"]
 
 
 def measure_forecast(experiment: Experiment) -> Table:
     results = {}
-    for card, concurrent in CONCURRENT_RUNS.items():
-        with ThreadPoolExecutor(concurrent) as pool:
-            # The longest runs start first, so that none is left over at the end.
-            for staleness, model in product(reversed(STALENESSES), reversed(MODELS)):
+    with ThreadPoolExecutor(CONCURRENT_RUNS) as pool:
+        for model, card in FORECAST_CASES:
+            for staleness in STALENESSES:
                 results[model, card, staleness] = pool.submit(compare, experiment, model, card, staleness)
 
     rows = []
     errors = []
-    for model, card in product(MODELS, CONCURRENT_RUNS):
+    for model, card in FORECAST_CASES:
         cells = [f"{model} on two {card}"]
         for staleness in STALENESSES:
             seconds, forecast = results[model, card, staleness].result()
@@ -93,7 +92,7 @@ def measure_forecast(experiment: Experiment) -> Table:
             cells += [f"{seconds:.1f}", f"{forecast:.1f} ({100 * error:+.0f} %)"]
         rows.append(cells)
 
-    head = ["Modelled seconds per step", "Synchronous: dry run", "Forecast", "Staleness 4: dry run", "Forecast"]
+    head = ["Modelled GPU seconds per step", "Synchronous: dry run", "Forecast", "Staleness 4: dry run", "Forecast"]
     table = Table(head, rows)
     if max(errors) > MAX_ERROR:
         print(table.markdown(), file=sys.stderr)

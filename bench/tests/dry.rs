@@ -60,6 +60,8 @@ fn a_config_json_is_enough_to_train_on_two_gpus_and_to_kill_a_rank() {
     );
     assert!(number("/gpus/1/peak_bytes") > tina_model::gpu_plan::CONTEXT as f64);
     assert!(number("/kernels/sampling/decode_attention_64/bytes") > 0.0);
+    let overhead = |field| number(&format!("/kernels/sampling/overhead of a pass/{field}"));
+    assert!((overhead("seconds") / overhead("launches") - 1.5e-3).abs() < 1e-6);
     assert!(number("/kernels/training/attention_backward_dq_64/flops") > 0.0);
     assert!(number("/recovery/killed_in_step") > 12.0);
     assert!(number("/recovery/back_in_step") >= number("/recovery/killed_in_step"));

@@ -11,9 +11,10 @@ use serde_json::json;
 use tempfile::TempDir;
 use tina_config::{AdapterTransport, RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
-use tina_eval::resources::{EFFICIENCY, PCIE_BANDWIDTH, assumed_distribution, gpus};
+use tina_eval::resources::{PCIE_BANDWIDTH, assumed_distribution, gpus};
 use tina_gpu_emulator::dry::{self, Settings};
 use tina_model::{DeviceName, GpuSpeed, gpu_plan::CONTEXT};
+use tina_results::forecast::{DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY};
 
 use super::{Args, model::EmptyModel};
 use crate::{Result, gpu};
@@ -144,6 +145,8 @@ impl<'a> Setup<'a> {
             folder: folder.to_owned(),
             bandwidth: EFFICIENCY * self.peak_speed.bandwidth,
             flops: EFFICIENCY * self.peak_speed.flops,
+            decoding_bandwidth: DECODING_BANDWIDTH_SHARE * self.peak_speed.bandwidth,
+            decoding_overhead_seconds: DECODING_OVERHEAD_SECONDS,
             pcie_bandwidth: PCIE_BANDWIDTH,
             eos_token: self.eos_token,
             median_length: lengths.median,

@@ -3,6 +3,7 @@
 use std::fmt::{self, Display, Formatter};
 
 use tina_gpu_emulator::dry::{KernelTotals, Phase, Total};
+use tina_results::forecast::{DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY};
 
 use super::report::{GpuReport, ProcessReport, Report};
 
@@ -141,7 +142,11 @@ impl Display for Report {
         )?;
         writeln!(
             out,
-            "Kernels reach half of the GPU's peaks, launches are free, and a length penalty replaces the rewards."
+            "Decoding reaches {:.0} % of the GPU's bandwidth, plus {:.1} ms a pass, and all else {:.0} % of its peaks. \
+             A length penalty replaces the rewards.",
+            100.0 * DECODING_BANDWIDTH_SHARE,
+            1e3 * DECODING_OVERHEAD_SECONDS,
+            100.0 * EFFICIENCY
         )?;
         for (&phase, kernels) in &self.kernels {
             kernel_table(out, phase, kernels)?;

@@ -18,10 +18,11 @@ mod outputs;
 mod queue;
 mod trace;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::LazyLock;
+use std::thread::{self, ThreadId};
 
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +58,9 @@ pub struct Settings {
     /// The bytes per second that kernels read and write.
     pub bandwidth: f64,
     pub flops: f64,
+    /// A decoding pass has this bandwidth instead, and takes a fixed time in addition.
+    pub decoding_bandwidth: f64,
+    pub decoding_overhead_seconds: f64,
     /// The bytes per second of copies between the host and a GPU.
     pub pcie_bandwidth: f64,
     pub eos_token: u32,
@@ -99,6 +103,8 @@ pub(crate) struct DryGpu {
     recorder: Recorder,
     /// The number of thread blocks of each kernel's largest launch whose bounds were checked.
     checked_blocks: BTreeMap<String, usize>,
+    /// The threads that are launching a decoding pass.
+    decoding: HashSet<ThreadId>,
 }
 
 impl DryGpu {
@@ -109,12 +115,29 @@ impl DryGpu {
             outputs: Outputs::new(settings),
             recorder: Recorder::create(&settings.folder, gpu).map_err(trace_fault)?,
             checked_blocks: BTreeMap::new(),
+            decoding: HashSet::new(),
         })
     }
 
     /// Records the memory that all processes together use on this GPU.
     pub(crate) fn record_memory(&mut self, bytes: usize) {
         self.recorder.record_memory(bytes);
+    }
+
+    /// Prices this thread's kernels as decoding, until it samples. A graph is known to decode from its
+    /// start, and an eager pass from its first attention kernel on.
+    pub(crate) fn begin_decoding(&mut self) {
+        self.decoding.insert(thread::current().id());
+    }
+
+    fn end_sampling_pass(&mut self) {
+        if self.decoding.remove(&thread::current().id()) {
+            let seconds = self.settings.decoding_overhead_seconds;
+            let interval = self.queue.push(clock::host_time(), seconds);
+            self.recorder
+                .record_kernel(trace::OVERHEAD, Cost::from_bytes(0.0), interval);
+        }
+        self.recorder.end_sampling_pass();
     }
 
     /// Makes the calling thread wait for this process's work, once it has left the driver.
@@ -181,6 +204,9 @@ impl DryGpu {
                 kernel.name
             )));
         };
+        if arguments.name == "decode_attention" {
+            self.begin_decoding();
+        }
         self.run(&kernel.name, cost);
 
         if self.settings.check_bounds {
@@ -193,7 +219,7 @@ impl DryGpu {
 
         self.outputs.launch(&arguments, memory)?;
         if arguments.name == outputs::SAMPLE {
-            self.recorder.end_sampling_pass();
+            self.end_sampling_pass();
         }
         Ok(())
     }
@@ -217,7 +243,12 @@ impl DryGpu {
 
     /// Queues a kernel, whose time is that of its bytes or of its FLOPs, whichever is longer.
     fn run(&mut self, name: &str, cost: Cost) {
-        let seconds = (cost.bytes / self.settings.bandwidth).max(cost.flops / self.settings.flops);
+        let bandwidth = if self.decoding.contains(&thread::current().id()) {
+            self.settings.decoding_bandwidth
+        } else {
+            self.settings.bandwidth
+        };
+        let seconds = (cost.bytes / bandwidth).max(cost.flops / self.settings.flops);
         let interval = self.queue.push(clock::host_time(), seconds);
         self.recorder.record_kernel(name, cost, interval);
     }

@@ -4,7 +4,8 @@
 use tina_config::RunConfig;
 use tina_model::{GpuSpeed, LoraConfig, ModelConfig, ModelError};
 use tina_results::forecast::{
-    self, Cluster, Forecast, LogNormal, SamplingCost, StepWork, TrainingCost,
+    self, Cluster, DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY, Forecast,
+    LogNormal, SamplingCost, StepWork, TrainingCost,
 };
 
 use super::{
@@ -13,9 +14,6 @@ use super::{
     roofline::{MicroBatch, Roofline},
 };
 
-/// The fraction of peak bandwidth and FLOP/s that a run is assumed to reach. This is a guess that
-/// hasn't been checked on a GPU.
-pub const EFFICIENCY: f64 = 0.5;
 /// The bytes per second of a copy between the host and a GPU.
 pub const PCIE_BANDWIDTH: f64 = 12e9;
 /// A decoding pass of this many rows is compute-bound on any GPU.
@@ -84,8 +82,15 @@ impl GpuForecast {
         };
         let host = HostWork::new(run, cluster, completions * lengths.mean);
 
-        let mut sampling = decoding_cost(&policy, prompt + lengths.mean_position());
-        sampling.pass_seconds += host::PASS_SECONDS;
+        let decoder = Roofline {
+            speed: GpuSpeed {
+                bandwidth: DECODING_BANDWIDTH_SHARE * peak.bandwidth,
+                ..policy.speed
+            },
+            ..policy
+        };
+        let mut sampling = decoding_cost(&decoder, prompt + lengths.mean_position());
+        sampling.overhead_seconds += host::PASS_SECONDS;
         sampling.token_seconds += host::TOKEN_SECONDS;
         let mut training = training_cost(run, &policy, &lengths, total)?;
         training.host_seconds = host.update;
@@ -111,6 +116,7 @@ fn decoding_cost(policy: &Roofline<'_>, context: f64) -> SamplingCost {
     let pass_seconds = policy.decoding(0.0, context);
     let token_seconds = policy.decoding(1.0, context) - pass_seconds;
     SamplingCost {
+        overhead_seconds: DECODING_OVERHEAD_SECONDS,
         pass_seconds,
         row_seconds: policy.decoding(MANY_ROWS, context) / MANY_ROWS - token_seconds,
         token_seconds,
@@ -208,6 +214,17 @@ mod tests {
         let h100 = forecast_on("h100", &paper(&[]));
         assert!(h100.sampling + h100.training < 20.0, "{h100:?}");
         assert!(forecast_on("L40S", &paper(&[])).sampling > 2.0 * h100.sampling);
+    }
+
+    #[test]
+    fn a_pass_of_a_few_short_sequences_takes_the_published_time() {
+        let run = paper(&["sampling.max_tokens=256", "algorithm.prompts_per_step=4"]);
+        // These are vLLM's milliseconds for eight requests. Tina's LoRA and its host add a little.
+        for (gpu, published) in [("L40S", 5.6), ("h100", 2.3)] {
+            let forecast = forecast_on(gpu, &run);
+            let ratio = 1e3 * forecast.sampling / forecast.passes / published;
+            assert!((1.0..1.3).contains(&ratio), "{gpu}: {ratio}");
+        }
     }
 
     #[test]

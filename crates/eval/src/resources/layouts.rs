@@ -188,9 +188,17 @@ mod tests {
     fn two_pipelined_gpus_are_fastest_and_one_is_cheapest() {
         let comparison = compare(&[]);
         let best = fastest(&comparison.candidates).unwrap();
-        assert_eq!(best.layout.placement, Placement::WorkersAndRanks);
+        assert_eq!(best.layout.placement, Placement::SeparateLearner);
         assert_eq!(best.layout.staleness, RECOMMENDED_STALENESS);
-        assert!(2.8 * best.forecast.step < forecast(&comparison, Placement::OneGpu, 0).step);
+        // The layout of `deploy/two-gpus.toml` is nearly as fast.
+        let shared = forecast(
+            &comparison,
+            Placement::WorkersAndRanks,
+            RECOMMENDED_STALENESS,
+        )
+        .step;
+        assert!(shared < 1.05 * best.forecast.step, "{shared}");
+        assert!(2.8 * shared < forecast(&comparison, Placement::OneGpu, 0).step);
 
         let best = cheapest(&comparison.candidates).unwrap();
         assert_eq!(best.layout.placement, Placement::OneGpu);

@@ -19,6 +19,6 @@ pub use self::{
     datasheets::{GpuKind, UnknownGpu},
     disk::DiskUse,
     fit::{GpuRun, gpus},
-    forecast::{AssumedLengths, EFFICIENCY, GpuForecast, PCIE_BANDWIDTH, assumed_distribution},
+    forecast::{AssumedLengths, GpuForecast, PCIE_BANDWIDTH, assumed_distribution},
     layouts::LayoutComparison,
 };

@@ -173,6 +173,7 @@ fn step_work(steps: &[&StepRecord], config: &RunConfig, cluster: &Cluster) -> St
         completions_per_prompt: algorithm.completions_per_prompt.into(),
         lengths,
         sampling: SamplingCost {
+            overhead_seconds: 0.0,
             pass_seconds: 0.0,
             row_seconds: 0.0,
             token_seconds: 0.0,

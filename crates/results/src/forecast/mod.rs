@@ -9,6 +9,7 @@
 //! inputs from a run's records. `crates/scheduler/src/layout_simulation/` checks the forecast against
 //! the real scheduler.
 
+mod efficiency;
 mod layouts;
 mod lengths;
 mod measured;
@@ -17,6 +18,7 @@ use tina_config::RunConfig;
 
 pub(crate) use self::measured::MeasuredRun;
 pub use self::{
+    efficiency::{DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY},
     layouts::{
         Candidate, Layout, OFF_POLICY_CAVEAT, Placement, RECOMMENDED_STALENESS, cheapest, fastest,
         may_be_stale,
@@ -47,9 +49,12 @@ pub struct StepWork {
     pub handover_seconds: f64,
 }
 
-/// A forward pass over n rows takes `max(pass_seconds, n * row_seconds) + n * token_seconds`.
+/// A forward pass over n rows takes
+/// `overhead_seconds + max(pass_seconds, n * row_seconds) + n * token_seconds`.
 #[derive(Clone, Copy, Debug)]
 pub struct SamplingCost {
+    /// The time that nothing hides, such as for launches.
+    pub overhead_seconds: f64,
     /// The time to read the weights.
     pub pass_seconds: f64,
     /// The arithmetic of the matmuls, which bounds a pass only if the batch is large.
@@ -221,7 +226,8 @@ impl Pipeline {
     fn sampling_seconds(&self, passes: f64) -> f64 {
         let reading = passes * self.cost.pass_seconds;
         let computing = self.tokens * self.cost.row_seconds;
-        reading.max(computing)
+        passes * self.cost.overhead_seconds
+            + reading.max(computing)
             + self.prefill_rows * self.cost.row_seconds
             + self.tokens * self.cost.token_seconds
     }
@@ -289,6 +295,7 @@ mod tests {
             longest_deviation: 0.0,
         },
         sampling: SamplingCost {
+            overhead_seconds: 0.0,
             pass_seconds: 1.0,
             row_seconds: 0.0,
             token_seconds: 0.01,

@@ -1,10 +1,11 @@
 //! The cost model of a GPU that runs the paper's model, DeepSeek-R1-Distill-Qwen-1.5B in bf16. It is
 //! simpler than that of `tina check --gpu`, because the simulation tests only how steps overlap.
 
-use tina_results::forecast::{Lengths, SamplingCost, TrainingCost};
+use tina_results::forecast::{
+    DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY, Lengths, SamplingCost,
+    TrainingCost,
+};
 
-/// The fraction of the datasheet's figures that is assumed, as in `tina check --gpu`.
-const EFFICIENCY: f64 = 0.5;
 const PARAMETERS: f64 = 1.777e9;
 /// A forward pass reads all weights except the embedding table.
 const WEIGHT_BYTES: f64 = 2.0 * 1.544e9;
@@ -24,7 +25,7 @@ pub(super) struct Gpu {
 pub(super) const L40S: Gpu = Gpu::new(0.864e12, 362e12);
 pub(super) const H100: Gpu = Gpu::new(3.35e12, 989e12);
 pub(super) const L4: Gpu = Gpu::new(0.3e12, 121e12);
-/// Its arithmetic is slow for its bandwidth, so that 70 sequences make a pass compute-bound.
+/// Its arithmetic is slow for its bandwidth, so that 40 sequences make a pass compute-bound.
 pub(super) const RTX_3090: Gpu = Gpu::new(0.936e12, 71e12);
 
 /// A prompt with some of its completions.
@@ -37,7 +38,7 @@ struct MicroBatch {
 impl Gpu {
     const fn new(peak_bytes_per_second: f64, peak_flops: f64) -> Self {
         Self {
-            bytes_per_second: EFFICIENCY * peak_bytes_per_second,
+            bytes_per_second: DECODING_BANDWIDTH_SHARE * peak_bytes_per_second,
             flops: EFFICIENCY * peak_flops,
         }
     }
@@ -47,7 +48,8 @@ impl Gpu {
     pub(super) fn pass_seconds(&self, rows: usize, context: usize) -> f64 {
         let reading = WEIGHT_BYTES / self.bytes_per_second;
         let computing = 2.0 * PARAMETERS * rows as f64 / self.flops;
-        reading.max(computing) + (context * KV_BYTES_PER_TOKEN) as f64 / self.bytes_per_second
+        let attending = (context * KV_BYTES_PER_TOKEN) as f64 / self.bytes_per_second;
+        DECODING_OVERHEAD_SECONDS + reading.max(computing) + attending
     }
 
     /// This covers the reference model's pass, and the policy's forward and backward passes.
@@ -76,6 +78,7 @@ impl Gpu {
     pub(super) fn sampling_cost(&self, lengths: &Lengths) -> SamplingCost {
         let context = lengths.prompt + lengths.mean_position();
         SamplingCost {
+            overhead_seconds: DECODING_OVERHEAD_SECONDS,
             pass_seconds: WEIGHT_BYTES / self.bytes_per_second,
             row_seconds: 2.0 * PARAMETERS / self.flops,
             token_seconds: context * KV_BYTES_PER_TOKEN as f64 / self.bytes_per_second,

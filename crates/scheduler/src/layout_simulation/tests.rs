@@ -133,8 +133,8 @@ fn the_advice_of_a_running_cluster_holds_when_it_is_followed() {
     );
     assert_advice_holds(
         PAPER.with_layout(WorkersAndRanks, 0),
-        "fastest layout is a worker and a learner rank on each GPU, staleness",
-        two,
+        "fastest layout is the learner on its own GPU, staleness",
+        PAPER.with_layout(SeparateLearner, RECOMMENDED_STALENESS),
     );
     assert_advice_holds(two, "cheapest is one GPU, staleness", one);
 

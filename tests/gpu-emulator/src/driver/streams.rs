@@ -244,6 +244,9 @@ exported! {
         let Graph { gpu, actions } = driver.graphs.get(graph)?.clone();
         check_current("the graph", gpu)?;
         let number = driver.not_in_capture(stream)?;
+        if let Some(dry_gpu) = driver.dry_gpus.get_mut(&gpu) {
+            dry_gpu.begin_decoding();
+        }
         actions.iter().try_for_each(|action| driver.perform(number, action, true))
     }
     fn cuGraphExecDestroy(driver, graph: usize) { driver.graphs.remove(graph).map(|_| ()) }

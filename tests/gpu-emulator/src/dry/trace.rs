@@ -14,6 +14,7 @@ use super::costs::Cost;
 
 pub(super) const MATMUL: &str = "matmul";
 pub(super) const THIN_MATMUL: &str = "thin matmul";
+pub(super) const OVERHEAD: &str = "overhead of a pass";
 
 /// Work with a shorter gap than this is recorded as one active interval.
 pub const MIN_PAUSE_SECONDS: f64 = 0.01;

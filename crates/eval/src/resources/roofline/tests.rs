@@ -17,6 +17,12 @@ const SPEED: GpuSpeed = GpuSpeed {
     bandwidth: 1e12,
     flops: 6e13,
 };
+const DECODING_SPEED: GpuSpeed = GpuSpeed {
+    bandwidth: 1.5e12,
+    ..SPEED
+};
+/// This is a similar share of a small model's pass as 1.5 ms are of a large one's.
+const DECODING_OVERHEAD: f64 = 5e-6;
 const TOLERANCE: f64 = 0.03;
 const PROMPT: usize = 200;
 const COMPLETION: usize = 900;
@@ -138,8 +144,8 @@ impl Case<'_> {
             allowed: AllowedTokens::ALL,
             uniform: 0.5,
         }];
-        // Only the second pass is compared, because the first one copies the prompt's last page.
-        for _ in 0..2 {
+        // Only the last pass is compared, because it replays a CUDA graph, as nearly all passes of a run do.
+        for _ in 0..3 {
             self.counted(Phase::Sampling);
             self.decoder
                 .next_tokens(
@@ -154,7 +160,11 @@ impl Case<'_> {
             // A training pass makes the emulator write its trace at once.
             self.train(None, ForwardOptions::default());
         }
-        let forecast = self.roofline.decoding(SEQUENCES as f64, COMPLETION as f64);
+        let roofline = Roofline {
+            speed: DECODING_SPEED,
+            ..self.roofline
+        };
+        let forecast = roofline.decoding(SEQUENCES as f64, COMPLETION as f64) + DECODING_OVERHEAD;
         self.assert_counted("decoding", Phase::Sampling, forecast);
     }
 }
@@ -222,6 +232,8 @@ fn the_forecast_matches_the_counted_launches() -> Result<(), String> {
         folder: folder.path().to_owned(),
         bandwidth: SPEED.bandwidth,
         flops: SPEED.flops,
+        decoding_bandwidth: DECODING_SPEED.bandwidth,
+        decoding_overhead_seconds: DECODING_OVERHEAD,
         pcie_bandwidth: SPEED.bandwidth,
         eos_token: 0,
         median_length: 100.0,
