@@ -54,7 +54,7 @@ impl Dtype {
         }
         Err(ModelError::Unsupported(
             "f16 on Tina's own backends. Use PyTorch on every device with `--set model.backend=torch`, \
-             or set model.dtype (or --dtype) to \"auto\""
+             or, except in a resumed run or a fork, set model.dtype (or --dtype) to \"auto\""
                 .to_owned(),
         ))
     }
