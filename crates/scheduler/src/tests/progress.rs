@@ -126,3 +126,27 @@ fn duplicated_and_finished_samples_count_once() {
     assert_eq!(report(&mut fixture, 1, 30).phase_tokens, finished + 400);
     assert_eq!(report(&mut fixture, 1, 200).phase_tokens, finished + 800);
 }
+
+#[test]
+fn the_warnings_of_a_heartbeat_reach_the_user() {
+    let mut fixture = SchedulerFixture::with_workers(&[4]);
+    let warnings = vec!["the model overflows".to_owned()];
+    let worker = v1::WorkerHeartbeat {
+        warnings: warnings.clone(),
+        ..Default::default()
+    };
+    let learner = v1::LearnerHeartbeat {
+        warnings,
+        ..Default::default()
+    };
+
+    for (role, event) in [
+        ("worker", Event::WorkerHeartbeat(0, worker)),
+        ("learner", Event::LearnerHeartbeat(LEARNER, learner)),
+    ] {
+        let [Command::Warn(text), ..] = fixture.send(event) else {
+            panic!("the {role}'s warning is lost");
+        };
+        assert!(text.starts_with(role) && text.ends_with(": the model overflows"));
+    }
+}
