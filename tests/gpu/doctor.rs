@@ -4,6 +4,7 @@ use std::{fs, process::Command};
 
 use serde_json::Value;
 
+use super::real_size::largest_in_self_test;
 use crate::fixtures::{Bench, FOR_GPUS, tina};
 
 /// These options make the run small, and let a random model learn in a few steps.
@@ -75,6 +76,12 @@ fn slow_two_healthy_gpus_train_until_the_reward_rises() {
     let training = report.detail("training", "ok");
     assert!(training.contains("on cuda:0 (") && training.contains("and cuda:1 ("));
     assert!(report.figure("training", "reward_latest") > report.figure("training", "reward_first"));
+    for name in ["cuda:0 real size", "cuda:1 real size"] {
+        for part in ["decoding", "forward", "finite_differences"] {
+            let share = report.figure(name, part).unwrap();
+            assert!((0.0..1.0).contains(&share), "{name}: {part}: {share}");
+        }
+    }
     for name in ["sampling time", "training time", "step time"] {
         for figure in ["seconds", "forecast_seconds"] {
             assert!(report.figure(name, figure) > Some(0.0), "{name}: {figure}");
@@ -133,6 +140,24 @@ fn training_on_the_cpu_does_not_hide_a_driver_that_is_too_old() {
     let bench = bench();
     let mut command = doctor(&bench);
     let report = Report::new(&bench, command.env("TINA_GPU_EMULATOR_DRIVER", "11080"), 1);
-    let detail = report.detail("training", "failed");
+    let detail = report.detail("cuda:0 real size", "failed");
     assert!(detail.contains("made for CUDA 11.8") && detail.contains("pip install torch"));
+    report.check("training", "warning");
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_defect_beyond_the_self_tests_sizes_is_named_before_training() {
+    let bench = bench();
+    let rows = largest_in_self_test(&bench, "bf16", "sample_tokens");
+    let spoil = format!("sample_tokens:index:from={rows}");
+    let mut command = doctor(&bench);
+    command.arg("--set=algorithm.completions_per_prompt=8");
+    let report = Report::new(&bench, command.env("TINA_GPU_EMULATOR_SPOIL", spoil), 1);
+    for device in ["cuda:0", "cuda:1"] {
+        report.check(&format!("{device} self-test"), "ok");
+        let detail = report.detail(&format!("{device} real size"), "failed");
+        assert!(detail.contains("token sampling"), "{detail}");
+    }
+    report.check("training", "warning");
 }

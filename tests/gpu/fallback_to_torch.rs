@@ -233,3 +233,37 @@ fn roles_on_other_machines_choose_their_own_backends() {
     let log = bench.joined_log();
     assert_eq!(log.matches(NOTE).count(), 2, "{log}");
 }
+
+/// Helium has the tensors of Llama, but Tina doesn't know it.
+#[test]
+#[ignore = "needs PyTorch"]
+fn an_unknown_architecture_trains_on_a_supported_card() {
+    let bench = bench_for_gpus();
+    let path = bench.path("model/config.json");
+    let config = fs::read_to_string(&path).unwrap();
+    let config = config.replace(r#""llama""#, r#""helium","head_dim":64"#);
+    fs::write(path, config).unwrap();
+
+    let up = ["up", "run.toml", "--set=run.name=new", "--set=run.steps=1"];
+    let mut command = with_torch(&bench, &[&up[..], &SMALL, &["--device=cuda:0"]].concat());
+    let said = output_of(&mut command, 0);
+    assert_eq!(said.matches(NOTE).count(), 1, "{said}");
+    assert!(said.contains("`helium`"), "{said}");
+    assert_eq!(bench.steps("new").len(), 1);
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn the_doctor_trains_on_two_t4s() {
+    let bench = bench_for_gpus();
+    let mut command = with_torch(&bench, &["doctor", "--full"]);
+    command.args(super::doctor::SMALL.split(' '));
+    let said = output_of(command.envs([T4, ("HF_HUB_OFFLINE", "1")]), 0);
+    for words in [
+        "on torch:cuda:0 (",
+        "and torch:cuda:1 (",
+        "cuda:1 real size",
+    ] {
+        assert!(said.contains(words), "{said}");
+    }
+}

@@ -86,7 +86,7 @@ fn train(bench: &Bench, name: &str, sets: &[&str], environment: &[(&str, &str)])
 }
 
 /// Returns the most thread blocks that `kernel` has in the self-test, or the most rows of a matmul.
-fn largest_in_self_test(bench: &Bench, dtype: &str, kernel: &str) -> usize {
+pub(super) fn largest_in_self_test(bench: &Bench, dtype: &str, kernel: &str) -> usize {
     let log = bench.path("kernels.log");
     let doctor = tina()
         .args(["doctor", "--device", "cuda:0", "--dtype", dtype, "--model"])

@@ -40,7 +40,11 @@ fn start(bench: &Bench, machine: &str, server: &S3, environment: &[(&str, &str)]
         .env("TINA_PYTHON", home.join("no-python"))
         .env("STORE", "s3://runs/all")
         .env("OPTIONS", format!("{} {small} {endless}", default.unwrap()))
-        .env("DOCTOR_OPTIONS", doctor::SMALL)
+        // Testing one GPU takes half the time, and `doctor.rs` tests both.
+        .env(
+            "DOCTOR_OPTIONS",
+            format!("{} --device=cuda:1", doctor::SMALL),
+        )
         .envs(S3::environment(&format!("http://{}", server.address())))
         .envs(environment.iter().copied());
     Bench::launch(shell, home.join("runs/two-gpus"))

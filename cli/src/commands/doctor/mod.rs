@@ -48,25 +48,40 @@ pub(crate) struct Args {
     /// Check only the transfer from cuda:0 to this GPU
     #[arg(long, hide = true, value_name = "DEVICE")]
     transfer_to: Option<DeviceName>,
+    /// Run only the check at real size, on this device
+    #[arg(long, hide = true, value_name = "DEVICE", requires = "full")]
+    real_size_on: Option<DeviceName>,
 }
 
-pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let mut findings = match (args.device, args.transfer_to) {
-        _ if args.full => full::check_all(args).await?,
-        (_, Some(device)) => vec![gpus::transfer(device).await],
-        (Some(DeviceName::Torch(hardware)), None) => torch::check_one(hardware, args),
-        (Some(DeviceName::Cpu), None) if args.model.is_some() => {
-            vec![model_support(DeviceName::Cpu, args)]
+async fn check(args: &Args) -> Result<Vec<Finding>, Failure> {
+    if let Some(device) = args.transfer_to {
+        return Ok(vec![gpus::transfer(device).await]);
+    }
+    if let Some(device) = args.real_size_on {
+        return Ok(vec![full::real_size::check_one(device, args)?]);
+    }
+    if args.full {
+        return full::check_all(args).await;
+    }
+
+    match args.device {
+        Some(DeviceName::Torch(hardware)) => Ok(torch::check_one(hardware, args)),
+        Some(DeviceName::Cpu) if args.model.is_some() => {
+            Ok(vec![model_support(DeviceName::Cpu, args)])
         }
-        (Some(device), None) => gpus::check_one(device, args)?,
-        (None, None) => {
+        Some(device) => gpus::check_one(device, args),
+        None => {
             let mut findings = host::check();
             findings.push(host::sandbox().await);
             findings.extend(gpus::check_all(args).await?);
             findings.extend(torch::check_all().await?.0);
-            findings
+            Ok(findings)
         }
-    };
+    }
+}
+
+pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
+    let mut findings = check(args).await?;
     let secrets = report::secrets(args.model.as_deref());
     for finding in &mut findings {
         finding.redact(&secrets);

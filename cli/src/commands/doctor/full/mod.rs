@@ -1,9 +1,11 @@
 //! `tina doctor --full`: proves that this machine's devices train a real model.
 //!
+//! - `real_size` checks the model on each device alone.
 //! - `training` runs GRPO on all of them, until `trend` finds that the reward has risen.
 //! - `speed` compares the time of that run's steps with the forecast.
 //! - `settings` has the config and the dataset.
 
+pub(super) mod real_size;
 mod settings;
 mod speed;
 mod training;
@@ -42,6 +44,18 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
     };
     findings.push(describe_model(&model, &text));
     if !is_usable {
+        findings.push(skipped_training());
+        return Ok(findings);
+    }
+
+    let mut at_real_size = Vec::new();
+    for &device in &devices {
+        eprintln!("checking {device} at real size");
+        at_real_size.extend(real_size::in_own_process(device, args).await?);
+    }
+    let is_correct = !has_failure(&at_real_size);
+    findings.extend(at_real_size);
+    if !is_correct {
         findings.push(skipped_training());
         return Ok(findings);
     }

@@ -145,7 +145,7 @@ impl Trial {
         let is_at_limit = self.steps_of_all_workers(observed).len() >= MAX_STEPS;
         if is_at_limit || self.has_passed(observed) {
             observed.is_decided = true;
-            stop.send_modify(|requests| requests.add(StopCause::Script));
+            stop.send_modify(|requests| requests.add(StopCause::Operator(None)));
         }
     }
 
