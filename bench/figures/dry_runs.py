@@ -65,7 +65,8 @@ def measure_cost(experiment: Experiment) -> Table:
 def compare(experiment: Experiment, model: str, card: str, staleness: int) -> tuple[float, float]:
     """Returns the busier GPU's seconds per step in the dry run, and in the forecast.
 
-    The waits for the host are left out, so that the machine needn't be idle.
+    The waits for the host are left out, so the machine needn't be idle. Heavy load can still shift a
+    pipeline's bursts out of the measured steps.
     """
     arguments = [TWO_GPUS, f"--model={model}", f"--gpu={card}", f"--set=algorithm.max_staleness={staleness}"]
     report = dry_run(experiment, f"{model}-{card}-{staleness}", arguments)
