@@ -4,7 +4,7 @@
 # In a checkout, with a wheel for Linux in dist/ and the dataset in problems.jsonl:
 #
 #     sky jobs launch deploy/skypilot/two-gpus.yaml --env STORE=s3://my-bucket/runs \
-#         --secret AWS_ACCESS_KEY_ID --secret AWS_SECRET_ACCESS_KEY
+#         --env AWS_REGION=us-east-1 --secret AWS_ACCESS_KEY_ID --secret AWS_SECRET_ACCESS_KEY
 #
 # This task has not run on a real cloud. docs/clusters.md explains it.
 
@@ -23,7 +23,8 @@ file_mounts:
 envs:
   # The value of run.store. Its bucket must exist.
   STORE: null
-  AWS_REGION: us-east-1
+  # The bucket's region, which may differ from the machine's.
+  AWS_REGION: null
   CONFIG: deploy/two-gpus.toml
   # Further options of `tina up`, separated by spaces.
   OPTIONS: --set data.source=problems.jsonl

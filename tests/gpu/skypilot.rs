@@ -39,6 +39,7 @@ fn start(bench: &Bench, machine: &str, server: &S3, environment: &[(&str, &str)]
         .env("HF_HUB_OFFLINE", "1")
         .env("TINA_PYTHON", home.join("no-python"))
         .env("STORE", "s3://runs/all")
+        .env("AWS_REGION", "us-east-1")
         .env("OPTIONS", format!("{} {small} {endless}", default.unwrap()))
         // Testing one GPU takes half the time, and `doctor.rs` tests both.
         .env(
