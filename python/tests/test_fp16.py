@@ -36,6 +36,11 @@ def start(grpo, model, tmp_path, monkeypatch):
         ("torch:cuda:0", {"bf16": False}, "f32"),
         ("torch:cpu", FP16, "auto"),
         ("cpu", FP16, "auto"),
+        ("torch:cuda:0", {**FP16, "tina": {"learner.device": "cpu"}}, "auto"),
+        ("torch:cuda:0", {**FP16, "tina": {"learner": {"rank_devices": ["cuda:1"]}}}, "auto"),
+        ("torch:cuda:0", {**FP16, "tina": {"rollout.workers": [{"device": "torch:cuda:0"}, {}]}}, "auto"),
+        ("torch:cuda:0", {**FP16, "tina": {"rollout.workers": [{"device": "torch:cuda:1"}]}}, "f16"),
+        ("torch:cuda:0", {**FP16, "tina": {"learner.device": "cuda:1", "model.backend": "torch"}}, "f16"),
     ],
 )
 def test_fp16_is_used_on_a_gpu_with_pytorch(start, device, arguments, dtype, capsys):

@@ -114,14 +114,25 @@ def _dtype_for_fp16(args: TrainingArguments, device: str) -> str:
     # As in TRL, a CPU doesn't compute in fp16.
     if device.endswith("cpu"):
         return "auto"
+    keys = _toml.flatten_sections(args.tina or {})
     if device.startswith("torch:"):
-        return "f16"
-    if "model.dtype" not in _toml.flatten_sections(args.tina or {}):
+        return "f16" if _overrides_allow_fp16(keys) else "auto"
+    if "model.dtype" not in keys:
         notify(
             "Tina's own kernels compute in bf16 in place of fp16. For fp16 on PyTorch, pass "
             'tina={"model.backend": "torch", "model.dtype": "f16"}'
         )
     return "auto"
+
+
+def _overrides_allow_fp16(keys: Keys) -> bool:
+    """Returns whether every device that the overrides name is a GPU on which PyTorch computes."""
+    devices = [value for key, value in keys.items() if key.endswith(".device")]
+    devices += keys.get("learner.rank_devices") or []
+    devices += [worker.get("device", "cpu") for worker in keys.get("rollout.workers") or []]
+    if any(str(device).endswith("cpu") for device in devices):
+        return False
+    return keys.get("model.backend") == "torch" or all(str(device).startswith("torch:") for device in devices)
 
 
 def overrides(args: TrainingArguments) -> Keys:
