@@ -305,7 +305,7 @@ impl LearnerRun {
     /// Describes unusable checkpoints, the device's fallbacks, and a limit that rounding disturbs. It is
     /// empty if there are none.
     fn warning(&self) -> String {
-        let mut warnings = vec![self.model.decoder.device_warning()];
+        let mut warnings = vec![self.model.decoder.take_warning()];
         if !self.fallback.is_empty() {
             let (reason, step) = (&self.fallback, self.version.step);
             warnings.push(format!(

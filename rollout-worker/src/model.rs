@@ -163,7 +163,7 @@ fn load(
         warning: if options.colocated.is_some() && options.device == config.learner.device {
             String::new()
         } else {
-            decoder.device_warning()
+            decoder.take_warning()
         },
     };
 

@@ -49,6 +49,8 @@ fn a_run_trains_although_the_best_algorithms_fail() {
     assert_eq!(ended.summary()["steps"], 2);
     let log = learner_log(&bench, "run");
     assert_eq!(log.matches("batch-invariant").count(), 1, "{log}");
+    let shown = fs::read_to_string(bench.path("runs/run/warnings.txt")).unwrap();
+    assert_eq!(shown.matches("batch-invariant").count(), 1, "{shown}");
 
     let steps = bench.steps("run").into_iter();
     let learned: Vec<_> = steps.map(|step| step.learner.unwrap()).collect();

@@ -146,9 +146,24 @@ impl Decoder {
 
     /// What the user should know about the model's device. It is empty if all is well.
     pub fn device_warning(&self) -> String {
+        self.all_warnings().join("; ")
+    }
+
+    /// Like [`Decoder::device_warning`], for a report to the user. It takes the process's waiting
+    /// [late warnings](tina_base::late_warnings) and omits those taken before, so none is shown twice.
+    pub fn take_warning(&self) -> String {
+        let mut warnings = self.all_warnings();
+        if let Device::Cuda(gpu) = &self.device {
+            warnings.retain(|warning| !gpu.is_late_warning(warning));
+        }
+        warnings.extend(tina_base::late_warnings::take());
+        warnings.join("; ")
+    }
+
+    fn all_warnings(&self) -> Vec<String> {
         let mut warnings = self.backend.warnings();
         warnings.extend_from_slice(&lock(&self.warnings));
-        warnings.join("; ")
+        warnings
     }
 
     pub(crate) fn add_warning(&self, warning: String) {

@@ -120,6 +120,10 @@ fn few_rows_get_an_algorithm_for_their_exact_shape_and_a_warning() -> Result<(),
         assert!(!model.is_batch_invariant(40, &[16]));
         let warning = model.decoder.device_warning();
         assert_eq!(warning.matches("batch-invariant").count(), 1, "{warning}");
+
+        // A heartbeat gets the warning, and a later ready message doesn't repeat it.
+        assert_eq!(tina_base::late_warnings::take(), [warning]);
+        assert_eq!(model.decoder.take_warning(), "");
     })
 }
 

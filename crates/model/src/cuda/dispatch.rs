@@ -10,6 +10,7 @@ use std::{
 };
 
 use cudarc::driver::{CudaContext, CudaFunction};
+use tina_base::late_warnings;
 use tina_model_files::{ModelError, Result};
 
 use super::{
@@ -35,6 +36,8 @@ pub(super) struct Dispatch {
     /// The kernels that have run since [`Gpu::trace`] began, or `None` outside of it.
     trace: Mutex<Option<Vec<String>>>,
     warnings: Mutex<Vec<String>>,
+    /// Those of `warnings` that were also added to [`late_warnings`].
+    late_warnings: Mutex<Vec<String>>,
 }
 
 impl Dispatch {
@@ -55,6 +58,7 @@ impl Dispatch {
             uses_graphs: AtomicBool::new(switches.graphs),
             trace: Mutex::default(),
             warnings: Mutex::default(),
+            late_warnings: Mutex::default(),
         })
     }
 
@@ -84,13 +88,21 @@ impl Gpu {
         lock(&self.dispatch.warnings).push(warning);
     }
 
-    /// Logs and adds a warning, unless this GPU has it already.
+    /// Logs and adds a warning, unless this GPU has it already. It may arise at any time, so it is
+    /// also a late warning.
     pub(super) fn warn_once(&self, warning: String) {
         let mut warnings = lock(&self.dispatch.warnings);
         if !warnings.contains(&warning) {
             tracing::warn!("{warning}");
+            late_warnings::add(warning.clone());
+            lock(&self.dispatch.late_warnings).push(warning.clone());
             warnings.push(warning);
         }
+    }
+
+    pub(crate) fn is_late_warning(&self, warning: &str) -> bool {
+        let late = lock(&self.dispatch.late_warnings);
+        late.iter().any(|one| one == warning)
     }
 
     /// Stops using precompiled kernels, and describes the fallback. Returns `None` if it is in use.
