@@ -161,3 +161,46 @@ fn slow_a_defect_beyond_the_self_tests_sizes_is_named_before_training() {
     }
     report.check("training", "warning");
 }
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_the_warnings_of_the_real_size_check_and_of_the_run_are_reported() {
+    let bench = bench();
+    let mut command = doctor(&bench);
+    command.args(["--device=cuda:0", "--set=run.steps=1"]);
+    command.env("TINA_GPU_EMULATOR_FAILING_ALGORITHMS", "5");
+    command.env("TINA_GPU_EMULATOR_FAILING_ROWS", "1-40");
+    // One step is too few to show a trend.
+    let report = Report::new(&bench, &mut command, 1);
+    for name in ["cuda:0 warning", "run warning"] {
+        let detail = report.detail(name, "warning");
+        assert_eq!(detail.matches("batch-invariant").count(), 1, "{detail}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn the_pytorch_backend_is_checked_instead_of_tinas_own_kernels() {
+    let bench = bench();
+    for (device, check) in [
+        (None, "torch:cuda:1 real size"),
+        (Some("--device=cuda:1"), "torch:cuda:1 self-test"),
+    ] {
+        let mut command = doctor(&bench);
+        command.arg("--set=model.backend=torch").args(device);
+        let report = Report::new(&bench, &mut command, 1);
+        let detail = report.detail(check, "failed");
+        assert!(detail.contains("pip install torch"), "{detail}");
+        assert!(!report.json.to_string().contains("\"cuda:1 self-test"));
+    }
+}
+
+#[test]
+fn the_model_is_chosen_only_with_its_own_option() {
+    let bench = bench();
+    let mut command = doctor(&bench);
+    let output = command.arg("--set=model.source=model").output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success(), "{error}");
+    assert!(error.contains("use `--model SOURCE`"), "{error}");
+}

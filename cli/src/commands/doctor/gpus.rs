@@ -15,7 +15,7 @@ use tina_model::{
 use tina_net::gpu_link::{INTERFACE_VARIABLE, NcclTransport};
 use tokio::process::Command;
 
-use super::{Args, Finding, Status};
+use super::{Args, Finding, Status, torch};
 use crate::Failure;
 
 /// The time limit of one GPU's checks. It includes compiling the kernels from PTX.
@@ -54,7 +54,7 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
 }
 
 /// The driver's API tells only its CUDA version, whereas bugs are known by its release.
-fn driver() -> Option<Finding> {
+pub(super) fn driver() -> Option<Finding> {
     let text = std::fs::read_to_string("/sys/module/nvidia/version").ok()?;
     Some(Finding::new("NVIDIA driver", Status::Ok, text.trim()))
 }
@@ -124,7 +124,10 @@ pub(super) fn check_one(device: DeviceName, args: &Args) -> Result<Vec<Finding>,
     }
     let models = models(args)?;
     if let Some(finding) = fallback(device, &models, args) {
-        return Ok(vec![finding]);
+        if finding.status == Status::Failed {
+            return Ok(vec![finding]);
+        }
+        return Ok(vec![finding, torch::run_self_test(device.hardware())]);
     }
     let opened = Device::open(device).and_then(|device| match device {
         Device::Cuda(gpu) => Ok((gpu.describe()?, gpu)),

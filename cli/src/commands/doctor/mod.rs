@@ -58,7 +58,7 @@ async fn check(args: &Args) -> Result<Vec<Finding>, Failure> {
         return Ok(vec![gpus::transfer(device).await]);
     }
     if let Some(device) = args.real_size_on {
-        return Ok(vec![full::real_size::check_one(device, args)?]);
+        return full::real_size::check_one(device, args);
     }
     if args.full {
         return full::check_all(args).await;
@@ -74,7 +74,7 @@ async fn check(args: &Args) -> Result<Vec<Finding>, Failure> {
             let mut findings = host::check();
             findings.push(host::sandbox().await);
             findings.extend(gpus::check_all(args).await?);
-            findings.extend(torch::check_all().await?.0);
+            findings.extend(torch::check_all(&findings).await?.0);
             Ok(findings)
         }
     }

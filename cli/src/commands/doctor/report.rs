@@ -20,7 +20,7 @@ pub(super) enum Status {
 /// One line of the report.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Finding {
-    name: String,
+    pub(super) name: String,
     pub(super) status: Status,
     detail: String,
     /// Why runs use PyTorch on this GPU, if they do.

@@ -14,11 +14,16 @@ use crate::Failure;
 
 const NAME: &str = "PyTorch";
 
-/// Tests each device that PyTorch finds, and also returns them.
-pub(super) async fn check_all() -> Result<(Vec<Finding>, Vec<DeviceName>), Failure> {
+/// Tests each device that PyTorch finds, unless `earlier` has its self-test. Also returns the devices.
+pub(super) async fn check_all(
+    earlier: &[Finding],
+) -> Result<(Vec<Finding>, Vec<DeviceName>), Failure> {
     let (finding, devices) = list_devices();
     let mut findings = vec![finding];
-    for device in &devices {
+    for &device in &devices {
+        if earlier.iter().any(|one| one.name == self_test_name(device)) {
+            continue;
+        }
         let device = device.to_string();
         findings.extend(in_own_process(&device, &["--device", &device], TIMEOUT).await?);
     }
@@ -56,9 +61,20 @@ pub(super) fn list_devices() -> (Finding, Vec<DeviceName>) {
 }
 
 pub(super) fn check_one(hardware: Hardware, args: &Args) -> Vec<Finding> {
-    let device = DeviceName::Torch(hardware);
-    let name = format!("{device} self-test");
-    let mut findings = vec![match torch_self_test(hardware) {
+    let mut findings = vec![run_self_test(hardware)];
+    if args.model.is_some() {
+        findings.push(model_support(DeviceName::Torch(hardware), args));
+    }
+    findings
+}
+
+fn self_test_name(device: DeviceName) -> String {
+    format!("{device} self-test")
+}
+
+pub(super) fn run_self_test(hardware: Hardware) -> Finding {
+    let name = self_test_name(DeviceName::Torch(hardware));
+    match torch_self_test(hardware) {
         Ok((numerics, share)) => {
             let detail = format!(
                 "{numerics}: passed, with errors of up to {:.0} % of the tolerance",
@@ -67,9 +83,5 @@ pub(super) fn check_one(hardware: Hardware, args: &Args) -> Vec<Finding> {
             Finding::new(name, Status::Ok, detail)
         }
         Err(error) => Finding::new(name, Status::Failed, error.to_string()),
-    }];
-    if args.model.is_some() {
-        findings.push(model_support(device, args));
     }
-    findings
 }

@@ -12,6 +12,7 @@ mod training;
 mod trend;
 
 use tina_base::{device::DeviceName, threads};
+use tina_config::Backend;
 use tina_model::{Gpu, ModelSource, TextModel};
 
 use self::training::Trial;
@@ -26,12 +27,12 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
     let source = settings::model_source(args);
     let model = source.parse::<ModelSource>()?;
     // A mistyped `--set` is reported before anything takes time.
-    Trial::new(&[DeviceName::Cpu], args)?;
+    let backend = Trial::new(&[DeviceName::Cpu], args)?.backend();
 
     eprintln!("checking the machine");
     let mut findings = host::check();
     findings.push(host::sandbox().await);
-    let (devices, is_usable) = check_devices(args, &mut findings).await?;
+    let (devices, is_usable) = check_devices(args, backend, &mut findings).await?;
 
     eprintln!("opening the model {source} (downloaded first if necessary)");
     let opening = model.clone();
@@ -68,9 +69,13 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
 /// Runs the self-tests. Returns the devices to train on, and whether they have passed.
 async fn check_devices(
     args: &Args,
+    backend: Backend,
     findings: &mut Vec<Finding>,
 ) -> Result<(Vec<DeviceName>, bool), Failure> {
-    if let Some(device) = args.device {
+    if let Some(mut device) = args.device {
+        if backend == Backend::Torch {
+            device = device.with_torch();
+        }
         let mut own = Vec::new();
         if device != DeviceName::Cpu {
             own = gpus::check_in_own_process(device, args).await?;
@@ -81,8 +86,13 @@ async fn check_devices(
         return Ok((vec![device], has_passed));
     }
 
-    let of_nvidia = gpus::check_all(args).await?;
-    let (of_torch, mut devices) = torch::check_all().await?;
+    // Users choose PyTorch where Tina's own kernels fail, so those aren't tested then.
+    let of_nvidia = if backend == Backend::Torch {
+        Vec::from_iter(gpus::driver())
+    } else {
+        gpus::check_all(args).await?
+    };
+    let (of_torch, mut devices) = torch::check_all(&of_nvidia).await?;
     devices.retain(|device| device.is_gpu());
     let mut has_passed = devices.is_empty() || !has_failure(&of_torch);
 
@@ -95,6 +105,10 @@ async fn check_devices(
     }
     if devices.is_empty() {
         devices.push(DeviceName::Cpu);
+    }
+    if backend == Backend::Torch {
+        devices = devices.into_iter().map(DeviceName::with_torch).collect();
+        has_passed = !has_failure(&of_torch);
     }
 
     findings.extend(of_nvidia);

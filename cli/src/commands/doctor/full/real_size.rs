@@ -53,32 +53,41 @@ pub(super) async fn in_own_process(
 pub(in crate::commands::doctor) fn check_one(
     device: DeviceName,
     args: &Args,
-) -> Result<Finding, Failure> {
+) -> Result<Vec<Finding>, Failure> {
     let sizes: &[&str] = if device.is_gpu() { &PAPER } else { &SHORT };
     let setup = Setup::new(&[device], sizes, args)?;
-    Ok(match check(device, &setup.settings.config) {
-        Ok((sizes, report)) => describe(device, &sizes, &report),
-        Err(error) => Finding::new(name(device), Status::Failed, error.to_string()),
-    })
+    let checked = check(device, &setup.settings.config);
+    Ok(checked.unwrap_or_else(|error| vec![failure(device, &error)]))
 }
 
-fn check(
-    device: DeviceName,
-    config: &RunConfig,
-) -> Result<(BatchSizes, RealSizeReport), ModelError> {
+fn check(device: DeviceName, config: &RunConfig) -> Result<Vec<Finding>, ModelError> {
     let model = tina_model::open(&config.model.source.parse()?)?;
     let dtype = config.model.dtype;
-    let device = Device::resolve(device, &BackendNeeds::new(&model, dtype))?;
+    let resolved = Device::resolve(device, &BackendNeeds::new(&model, dtype))?;
     let options = LoadOptions {
         dtype,
-        ..LoadOptions::for_training(Device::open(device)?)
+        ..LoadOptions::for_training(Device::open(resolved)?)
     };
     let decoder = Decoder::load_verified(&model, &options)?;
 
     let longest = PROMPT_TOKENS + config.max_tokens() as usize;
     let sizes = config.batch_sizes(longest.min(model.text.config.max_positions));
-    let report = check_at_real_size(&decoder, &model.text.tokenizer, &sizes)?;
-    Ok((sizes, report))
+    let finding = match check_at_real_size(&decoder, &model.text.tokenizer, &sizes) {
+        Ok(report) => describe(device, &sizes, &report),
+        Err(error) => failure(device, &error),
+    };
+
+    let mut findings = vec![finding];
+    let warning = decoder.take_warning();
+    if !warning.is_empty() {
+        let name = format!("{device} warning");
+        findings.push(Finding::new(name, Status::Warning, warning));
+    }
+    Ok(findings)
+}
+
+fn failure(device: DeviceName, error: &ModelError) -> Finding {
+    Finding::new(name(device), Status::Failed, error.to_string())
 }
 
 fn describe(device: DeviceName, sizes: &BatchSizes, report: &RealSizeReport) -> Finding {

@@ -1,14 +1,14 @@
 //! The short run of `tina doctor --full`. It is an ordinary run with a worker and a rank on each GPU.
 
-use std::sync::Arc;
+use std::{fs, sync::Arc};
 
 use tina_base::{device::DeviceName, threads};
-use tina_config::RunConfig;
+use tina_config::{Backend, RunConfig};
 use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests};
 use tina_model::TextModel;
 use tina_proto::v1::{RunStatus, StepRecord};
 use tina_results::words;
-use tina_run::StopCause;
+use tina_run::{StopCause, messages::WARNINGS_FILE};
 use tokio::sync::{mpsc, watch};
 
 use super::{
@@ -29,6 +29,8 @@ pub(super) const NAME: &str = "training";
 /// The run fails after this many steps in which all workers have sampled. A healthy one needs a
 /// fraction of them.
 const MAX_STEPS: usize = 40;
+/// The report has the first warnings of a run, because later ones tend to follow from them.
+const MAX_WARNINGS: usize = 20;
 
 /// A run in a temporary folder.
 pub(super) struct Trial {
@@ -49,10 +51,20 @@ struct Observed {
 impl Trial {
     pub(super) fn new(devices: &[DeviceName], args: &Args) -> Result<Self, Failure> {
         let keys = args.sets.iter().filter_map(|set| set.split('=').next());
+        let changed_keys = Vec::from_iter(keys.map(|key| key.trim().to_owned()));
+        // The other checks would use another model than the run does.
+        if changed_keys.iter().any(|key| key == "model.source") {
+            return Err("--set model.source: use `--model SOURCE` to choose the model".into());
+        }
+
         Ok(Self {
             setup: Setup::new(devices, &SHORT, args)?,
-            changed_keys: keys.map(str::to_owned).collect(),
+            changed_keys,
         })
+    }
+
+    pub(super) fn backend(&self) -> Backend {
+        self.config().model.backend
     }
 
     fn config(&self) -> &RunConfig {
@@ -73,6 +85,7 @@ impl Trial {
 
         let has_failed = finding.status == Status::Failed;
         let mut findings = vec![finding];
+        findings.extend(self.warnings());
         // The first step also loads kernels and captures graphs.
         let shared = self.steps_of_all_workers(&observed);
         if let Some(timed @ [_, ..]) = shared.get(1..) {
@@ -94,6 +107,16 @@ impl Trial {
             eprintln!("the run's logs are in {}", logs.display());
         }
         Ok(findings)
+    }
+
+    /// Reads the run's file, because its events don't tell warnings from other notes, and omit restarts.
+    fn warnings(&self) -> Vec<Finding> {
+        let path = self.config().run_dir().join(WARNINGS_FILE);
+        let text = fs::read_to_string(path).unwrap_or_default();
+        let lines = text.lines().take(MAX_WARNINGS);
+        lines
+            .map(|line| Finding::new("run warning", Status::Warning, line))
+            .collect()
     }
 
     async fn train(&self) -> (Observed, Result<RunSummary, CoordinatorError>) {
