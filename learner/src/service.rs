@@ -110,9 +110,8 @@ pub async fn run(
     options: LearnerOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), LearnerError> {
-    // Report a missing device before connecting. A GPU stays open until the end, because its driver
-    // may have to compile all kernels each time it is opened.
-    let _device = Device::open_early(options.device)?;
+    // Report a missing device before connecting.
+    Device::keep_open(options.device)?;
     let mut learner = Learner {
         links: NcclTransport::on_device(options.device),
         options,

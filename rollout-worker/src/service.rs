@@ -87,9 +87,8 @@ pub async fn run(
     options: WorkerOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), WorkerError> {
-    // Open the device before connecting, so that a missing GPU is reported at once. It stays open
-    // until the end, because its driver may have to compile all kernels whenever it is opened.
-    let _device = Device::open_early(options.device)?;
+    // Open the device before connecting, so that a missing GPU is reported at once.
+    Device::keep_open(options.device)?;
 
     let hello = WorkerHello {
         worker_id: options.worker_id.clone(),

@@ -215,6 +215,8 @@ fn each_command_says_once_that_it_uses_pytorch_for_a_model() {
         let said = output_of(command.arg("--device=cuda:1"), 0);
         let note = format!("{NOTE} cuda:1: this model has attention heads");
         assert_eq!(said.matches(&note).count(), 1, "{line}: {said}");
+        let has_self_test = said.contains("torch:cuda:1 self-test");
+        assert_eq!(has_self_test, line.starts_with("doctor"), "{said}");
     }
 }
 
@@ -232,6 +234,31 @@ fn roles_on_other_machines_choose_their_own_backends() {
     assert_eq!(devices(&up.wait_for_step(1)), ["torch:cuda:0"; 2]);
     let log = bench.joined_log();
     assert_eq!(log.matches(NOTE).count(), 2, "{log}");
+}
+
+/// The emulator locks a file for as long as a process has a context on an exclusive GPU.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_role_leaves_an_exclusive_gpu_before_it_starts_pytorch() {
+    let bench = Bench::new();
+    let python = bench.path("python");
+    let script = "#!/bin/sh\nflock -n card.owner-0 true\necho $? >> lock-status\nexit 1\n";
+    fs::write(&python, script).unwrap();
+    fs::set_permissions(&python, fs::Permissions::from_mode(0o755)).unwrap();
+
+    let mut up = bench.coordinator_with("remote", &SMALL);
+    let address = up.address();
+    let mut command = without_torch(&bench, &["learner", "--coordinator", &address]);
+    command
+        .arg("--device=cuda:0")
+        .env("TINA_PYTHON", python)
+        .env("TINA_GPU_EMULATOR_COMPUTE_MODE", "3")
+        .env("TINA_GPU_EMULATOR_CARD", bench.path("card"));
+    let _learner = bench.spawn_role(command);
+
+    let statuses = || fs::read_to_string(bench.path("lock-status")).unwrap_or_default();
+    up.wait("the start of Python", |_| !statuses().is_empty());
+    assert_eq!(statuses().lines().next(), Some("0"));
 }
 
 /// Helium has the tensors of Llama, but Tina doesn't know it.

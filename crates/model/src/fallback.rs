@@ -10,6 +10,9 @@ use tina_model_files::{Dtype, ModelConfig, ModelError, OpenedModel, Result};
 
 use crate::{Device, Gpu, cuda::CudaModel, lock, torch};
 
+/// The devices of [`Device::keep_open`]. They belong to the process, as a CUDA context does.
+static KEPT_OPEN: Mutex<Vec<Device>> = Mutex::new(Vec::new());
+
 /// What a device has to compute. The default asks only about the card and its libraries.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackendNeeds<'a> {
@@ -198,9 +201,14 @@ impl Device {
     /// # Errors
     /// See [`TorchFallback::choose`].
     pub fn resolve(name: DeviceName, needs: &BackendNeeds<'_>) -> Result<DeviceName> {
-        let Some(fallback) = TorchFallback::choose(name, needs)? else {
+        let index = name.native_gpu();
+        let Some(reason) = index.and_then(|index| FallbackReason::find(index, needs)) else {
             return Ok(name);
         };
+
+        // An exclusive GPU refuses PyTorch's process while this one has a context on it.
+        lock(&KEPT_OPEN).retain(|device| device.name() != name);
+        let fallback = TorchFallback::new(name, reason, needs)?;
         tracing::warn!("{fallback}");
         Ok(name.with_torch())
     }
@@ -215,6 +223,18 @@ impl Device {
             Some(_) => Ok(Self::Torch(name.hardware())),
             None => Self::open(name),
         }
+    }
+
+    /// Opens a device early, and keeps it open until [`Device::resolve`] chooses PyTorch for it. The
+    /// driver may have to compile all kernels each time that a GPU is opened.
+    ///
+    /// # Errors
+    /// See [`Device::open_early`].
+    pub fn keep_open(name: DeviceName) -> Result<()> {
+        if let gpu @ Self::Cuda(_) = Self::open_early(name)? {
+            lock(&KEPT_OPEN).push(gpu);
+        }
+        Ok(())
     }
 
     pub fn name(&self) -> DeviceName {

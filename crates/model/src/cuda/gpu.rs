@@ -113,7 +113,8 @@ impl Gpu {
         }
         Self::check(ordinal).map_err(|reason| {
             ModelError::Unsupported(format!(
-                "device `cuda:{ordinal}`: {reason}. To try PyTorch instead, use `--device torch:cuda:{ordinal}`. \
+                "device `cuda:{ordinal}`: {reason}. To try PyTorch instead, add `--set model.backend=torch`, \
+                 or in a command without a config use `--device torch:cuda:{ordinal}`. \
                  To run without a GPU, use `--device cpu`"
             ))
         })?;
