@@ -31,7 +31,7 @@ use self::{
         up::{self, RunArgs},
         verify,
     },
-    shutdown::Stopped,
+    shutdown::{Stopped, WrongResults},
     terminal::{help, hints},
 };
 
@@ -114,6 +114,8 @@ fn main() -> ExitCode {
             eprintln!("error: {}", chain(error.as_ref()));
             if error.is::<UsageError>() {
                 ExitCode::from(UsageError::EXIT_STATUS)
+            } else if error.is::<WrongResults>() {
+                ExitCode::from(tina_base::WRONG_RESULTS_EXIT_STATUS)
             } else {
                 ExitCode::FAILURE
             }

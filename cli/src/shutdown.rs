@@ -4,6 +4,8 @@ use std::{fs::File, io, os::fd::AsFd, panic, pin::Pin, time::Duration};
 
 use rustix::fs::{FileType, fstat};
 use tina_coordinator::StopRequests;
+use tina_learner::LearnerError;
+use tina_rollout_worker::WorkerError;
 use tina_run::StopCause;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -27,6 +29,20 @@ impl Stopped {
     /// The exit status that tells the parent process that this process stopped before finishing its
     /// work.
     pub(crate) const EXIT_STATUS: u8 = 3;
+}
+
+/// The device of a process that the coordinator has started computes wrong results.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(crate) struct WrongResults(Failure);
+
+fn has_wrong_results(error: &Failure) -> bool {
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(WorkerError::Model(error)), _) | (_, Some(LearnerError::Model(error))) => {
+            error.is_wrong_results()
+        }
+        _ => false,
+    }
 }
 
 /// Exits silently when standard output is a closed pipe, as in `tina ... | head`.
@@ -59,7 +75,13 @@ where
         requested(parent).await;
         let _ = notify.send(());
     };
-    role(Box::pin(shutdown)).await?;
+    if let Err(error) = role(Box::pin(shutdown)).await {
+        let error = Failure::from(error);
+        if parent.is_some() && has_wrong_results(&error) {
+            return Err(WrongResults(error).into());
+        }
+        return Err(error);
+    }
     match notified.try_recv() {
         Ok(()) => Err(Stopped.into()),
         Err(_) => Ok(()),

@@ -14,7 +14,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use tina_base::{threads, token::TOKEN_VARIABLE};
+use tina_base::{WRONG_RESULTS_EXIT_STATUS, threads, token::TOKEN_VARIABLE};
 use tina_model::memory_kills;
 use tina_net::{
     gpu_link::INTERFACE_VARIABLE,
@@ -89,7 +89,7 @@ pub(crate) struct ProcessSpec {
 #[derive(Clone, Debug)]
 pub(crate) enum ProcessExit {
     Restarted(String),
-    /// The process keeps crashing and won't be restarted. The message includes the end of its log.
+    /// The process keeps crashing or computes wrong results, and won't be restarted. The message includes the end of its log.
     GivenUp(String),
 }
 
@@ -154,6 +154,11 @@ async fn keep_running(
                 tokio::select! {
                     biased;
                     status = child.wait() => match status {
+                        // A restart would fail again, while the run went on with fewer GPUs.
+                        Ok(status) if status.code() == Some(WRONG_RESULTS_EXIT_STATUS.into()) => {
+                            let _ = exits.send(ProcessExit::GivenUp(wrong_results(&role)));
+                            return;
+                        }
                         Ok(status) => describe(status, memory_kills() > kills),
                         Err(error) => format!("can't be waited for: {error}"),
                     },
@@ -187,6 +192,14 @@ async fn keep_running(
         let _ = exits.send(ProcessExit::Restarted(text));
         ending.run_until_cancelled(sleep(pause)).await;
     }
+}
+
+fn wrong_results(role: &ProcessSpec) -> String {
+    let (log, lines) = (role.log.display(), last_lines(&role.log));
+    format!(
+        "the device of {} computes wrong results; the end of {log}:\n{lines}",
+        role.name
+    )
 }
 
 /// Describes how a process ended. `out_of_memory` means that the kernel's OOM killer was triggered

@@ -28,5 +28,5 @@ pub mod token;
 
 pub use cache::{NoCacheFolder, cache_folder};
 pub use ids::{GroupId, Purpose, RoundId, SampleId, Version};
-pub use role::{Role, UnknownRole};
+pub use role::{Role, UnknownRole, WRONG_RESULTS_EXIT_STATUS};
 pub use save_interval::save_interval;

@@ -2,6 +2,10 @@
 
 use std::{fmt, str::FromStr};
 
+/// A process that the coordinator has started exits with this status if its device computes wrong
+/// results. The coordinator then ends the run, instead of restarting the process.
+pub const WRONG_RESULTS_EXIT_STATUS: u8 = 4;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// A rollout worker, which generates completions and fetches the adapters that it samples from.

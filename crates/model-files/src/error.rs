@@ -70,6 +70,9 @@ pub enum ModelError {
          with the output of `tina doctor --full`. {USE_TORCH}"
     )]
     WrongResults(String),
+    /// Another device has failed a check. The text includes the remedy.
+    #[error("{0}")]
+    FailedCheck(String),
     #[error(transparent)]
     Torch(#[from] tina_torch::Error),
     #[error(transparent)]
@@ -79,6 +82,11 @@ pub enum ModelError {
 }
 
 impl ModelError {
+    /// Whether the device has failed a check of its results, so that loading the model again is futile.
+    pub fn is_wrong_results(&self) -> bool {
+        matches!(self, Self::WrongResults(_) | Self::FailedCheck(_))
+    }
+
     /// Whether the GPU ran out of memory (OOM). A smaller request may succeed.
     ///
     /// On WSL2 the driver reports OOM as "not ready". cuBLASLt reports "execution failed" if there

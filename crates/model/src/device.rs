@@ -74,12 +74,14 @@ impl Device {
     pub(crate) fn wrong_results(&self, finding: String) -> ModelError {
         let remedy = match self {
             Self::Cuda(_) => return ModelError::WrongResults(finding),
-            Self::Torch(_) => "Set model.dtype to \"f32\", upgrade PyTorch, or use `--device cpu`",
+            Self::Torch(_) => {
+                "Upgrade PyTorch, use `--device cpu`, or start a new run with model.dtype = \"f32\""
+            }
             Self::Cpu => {
                 "Set TINA_CPU=portable, and please report this bug with the output of `tina doctor`"
             }
         };
-        ModelError::Other(format!("{finding}. {remedy}"))
+        ModelError::FailedCheck(format!("{finding}. {remedy}"))
     }
 
     /// Converts an adapter for sampling, so that its first pass doesn't have to.

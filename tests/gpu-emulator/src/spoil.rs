@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `machine-code`, `graph` | only precompiled kernels, or only in the replay of a CUDA graph |
 //! | `wide` | only matmuls whose result is wider than any in the self-test's small model |
+//! | `gpu=N` | only on this GPU |
 //! | `from=N` | only from a launch's thread block N on, or from row N of a matmul's result on |
 
 use std::sync::LazyLock;
@@ -43,6 +44,7 @@ pub(crate) struct Origin {
     pub(crate) graph: bool,
     /// Whether this is a matmul whose result is wider than any in the self-test's small model.
     pub(crate) wide: bool,
+    pub(crate) gpu: Option<i32>,
 }
 
 struct Setting {
@@ -69,6 +71,7 @@ fn parse(text: &str) -> Option<Setting> {
         Some("machine-code") => only.machine_code = true,
         Some("graph") => only.graph = true,
         Some("wide") => only.wide = true,
+        Some(scope) if scope.starts_with("gpu=") => only.gpu = Some(scope[4..].parse().ok()?),
         Some(scope) => first = scope.strip_prefix("from=")?.parse().ok()?,
     }
     Some(Setting {
@@ -101,6 +104,7 @@ pub(crate) fn defect_of(kernel: &str, origin: Origin) -> Option<Defect> {
     let setting = SETTING.as_ref()?;
     let in_scope = (origin.machine_code || !setting.only.machine_code)
         && (origin.graph || !setting.only.graph)
+        && (origin.gpu == setting.only.gpu || setting.only.gpu.is_none())
         && (origin.wide || !setting.only.wide);
     (setting.kernel == kernel && in_scope).then_some(setting.defect)
 }
