@@ -18,6 +18,8 @@ _MAJOR_VERSION = 75
 _AMPERE = 8
 # The driver of AMD's GPUs has this file.
 _AMD_DRIVER = Path("/dev/kfd")
+# The doctor gives one of these if PyTorch would help, as after a failed self-test.
+_TORCH_ADVICE = ("--device torch:", "model.backend=torch")
 
 
 def _has_torch_backend() -> bool:
@@ -69,8 +71,8 @@ def _refusal(device: str, model_source: str, hub_variables: dict[str, str]) -> s
     for check in (check for report in reports for check in report["checks"]):
         if "fallback_reason" in check:
             return str(check["fallback_reason"])
-        # Other failures, such as wrong results or a model that doesn't exist, are for the run to report.
-        if check["status"] == "failed" and "--device torch:" in check["detail"]:
+        # Other failures, such as a model that doesn't exist, are for the run to report.
+        if check["status"] == "failed" and any(advice in check["detail"] for advice in _TORCH_ADVICE):
             return str(check["detail"].split(". ")[0])
     return None
 
