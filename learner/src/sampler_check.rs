@@ -2,7 +2,7 @@
 //!
 //! A step has the learner's log-probs anyway, and they rarely differ much from the sampler's. If they
 //! do, the cause may be LoRA dropout or staleness. The worst completions are therefore scored again
-//! without dropout, with each policy version that can have sampled them. The sampler is wrong only if
+//! without dropout, with each policy version that `algorithm.max_staleness` allows. The sampler is wrong only if
 //! none of those explains its log-probs.
 
 use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
@@ -19,7 +19,7 @@ const MAX_EARLIER_VERSIONS: usize = 8;
 const MAX_DIFFERENCE: f64 = 3.0;
 /// The differences of healthy tokens have a standard deviation far below this many nats.
 const TOKEN_DEVIATION: f64 = 1.0;
-/// The verdict rests on at least this many of the worst completions and their tokens, if the step has
+/// The decision rests on at least this many of the worst completions and their tokens, if the step has
 /// them, so that one odd completion doesn't end a long run.
 const MIN_SUSPECTS: usize = 4;
 const MIN_SUSPECT_TOKENS: usize = 256;

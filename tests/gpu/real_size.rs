@@ -10,10 +10,11 @@ const SPOIL: &str = "TINA_GPU_EMULATOR_SPOIL";
 const CHECK: &str = "TINA_REAL_SIZE_CHECK";
 
 /// These settings make a run's batches somewhat larger than the self-test's.
-const LARGE: [&str; 3] = [
+const LARGE: [&str; 4] = [
     "sampling.max_tokens=480",
     "learner.micro_batch_tokens=640",
-    "rollout.slots=24",
+    "algorithm.prompts_per_step=3",
+    "rollout.slots=60",
 ];
 const SMALL: [&str; 2] = ["sampling.max_tokens=8", "learner.micro_batch_tokens=32"];
 
@@ -82,7 +83,13 @@ fn train(bench: &Bench, name: &str, sets: &[&str], environment: &[(&str, &str)])
         .env_remove(CHECK)
         .env("TINA_CACHE", bench.path("cache"))
         .envs(environment.iter().copied());
-    Bench::launch(command, bench.path("runs").join(name)).finish()
+    // The emulator can need longer than the fixtures' usual deadline.
+    let output = command.output().unwrap();
+    Ended {
+        status: output.status.code(),
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+    }
 }
 
 /// Returns the most thread blocks that `kernel` has in the self-test, or the most rows of a matmul.
@@ -138,6 +145,23 @@ fn slow_wrong_decoding_of_large_batches_ends_a_run_before_it_samples() {
         miss(&json!({}), "bf16", "decode_attention_64:sign", "decoding"),
         None
     );
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_one_wrong_gpu_ends_the_run_instead_of_leaving_it_to_the_other() {
+    let bench = bench(&json!({}));
+    let sets = [&SMALL[..], &["run.steps=1000000"]].concat();
+    let environment = [(CHECK, "off"), (SPOIL, "silu_and_mul_backward:sign:gpu=1")];
+    let ended = train(&bench, "half", &sets, &environment);
+
+    assert_eq!(ended.status, Some(1), "{}", ended.stderr);
+    for words in [
+        "learner-rank-1 computes wrong results",
+        "cuda:1 fails its self-test",
+    ] {
+        assert!(ended.stderr.contains(words), "{}", ended.stderr);
+    }
 }
 
 #[test]

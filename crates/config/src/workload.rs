@@ -8,7 +8,7 @@ use crate::RunConfig;
 impl RunConfig {
     /// Returns the largest batches of a process that samples and trains, if a prompt and its completion
     /// have up to `sequence_tokens` tokens.
-    pub fn batch_sizes(&self, sequence_tokens: usize) -> BatchSizes {
+    pub fn batch_sizes(&self, mut sequence_tokens: usize) -> BatchSizes {
         let workers = self.rollout.workers.iter();
         let slots = workers.map(|worker| self.worker_slots(worker)).max();
         let slots = u64::from(slots.unwrap_or_else(|| self.slots()));
@@ -22,6 +22,11 @@ impl RunConfig {
             sequences: algorithm.prompts_per_step as usize
                 * algorithm.completions_per_prompt as usize,
         };
+        // Evaluations may be far longer than training, and would make a check of the device very slow.
+        if self.eval_max_tokens() > self.max_tokens() && !self.has_environment() {
+            let surplus = (self.eval_max_tokens() - self.max_tokens()) as usize;
+            sequence_tokens = sequence_tokens.saturating_sub(surplus);
+        }
         BatchSizes {
             lora: LoraConfig::from(&self.lora),
             sequence_tokens,

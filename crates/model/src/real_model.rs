@@ -37,14 +37,14 @@ pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dty
     let found = on_gpu.sequence_log_probs(&tokens, None, &Distribution::FULL)?;
     let sum: f32 = expected.iter().zip(found).map(|(a, b)| (a - b).abs()).sum();
     let difference = sum / expected.len().max(1) as f32;
-    if let Some(warning) = judge(difference, on_gpu.device())? {
+    if let Some(warning) = check_difference(difference, on_gpu.device())? {
         on_gpu.add_warning(warning);
     }
     Ok(())
 }
 
 /// Returns a warning if the difference is unusual, and fails if rounding can't explain it.
-fn judge(difference: f32, device: &Device) -> Result<Option<String>> {
+fn check_difference(difference: f32, device: &Device) -> Result<Option<String>> {
     if difference <= UNUSUAL {
         info!(difference, "the loaded model agrees with the CPU");
         return Ok(None);
@@ -75,12 +75,12 @@ mod tests {
     #[test]
     fn a_difference_that_rounding_can_explain_is_only_a_warning() {
         let gpu = Device::Torch(Hardware::Cuda(1));
-        assert_eq!(judge(0.2, &gpu).unwrap(), None);
-        let warning = judge(0.6, &gpu).unwrap().unwrap();
+        assert_eq!(check_difference(0.2, &gpu).unwrap(), None);
+        let warning = check_difference(0.6, &gpu).unwrap().unwrap();
         assert!(
             warning.contains("torch:cuda:1 differ from the CPU's by 0.60"),
             "{warning}"
         );
-        assert!(judge(1.1, &gpu).is_err() && judge(f32::NAN, &gpu).is_err());
+        assert!(check_difference(1.1, &gpu).is_err() && check_difference(f32::NAN, &gpu).is_err());
     }
 }

@@ -123,7 +123,7 @@ fn a_sampler_that_keeps_an_old_adapter_in_synchronous_training_is_wrong() {
 }
 
 #[test]
-fn completions_from_before_a_restart_are_not_judged_without_their_adapter() {
+fn completions_from_before_a_restart_are_not_checked_without_their_adapter() {
     let mut run = trainer(fast_and_pipelined());
     let first = sampled(&run);
     run.step(&first, &Progress::default()).unwrap();

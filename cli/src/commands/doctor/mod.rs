@@ -33,7 +33,7 @@ pub(crate) struct Args {
     /// [default: the kernels of the quickstart's model and the paper's; --full trains the quickstart's]
     #[arg(long, value_name = "SOURCE")]
     model: Option<String>,
-    /// Data type or quantization of the weights in the GPU self-test and with --full: auto, bf16, q8_0, q4_1 or q4_0
+    /// Data type or quantization of the weights in the GPU self-test and with --full: auto, bf16, f16 (PyTorch), q8_0, q4_1 or q4_0
     #[arg(long, default_value = "auto")]
     dtype: Dtype,
     /// Check only this device, such as cuda:0 or torch:mps, and without --full nothing else

@@ -74,7 +74,12 @@ pub(super) fn compare(inputs: &Inputs<'_>, tokens: usize) -> Result<Vec<Comparis
             module: (*module).to_owned(),
             tokens,
         };
-        comparisons.push(response.compare(part, &weights, 2.0 * STEP * slope));
+        let mut comparison = response.compare(part, &weights, 2.0 * STEP * slope);
+        // An architecture that only transformers implements may route tokens to experts.
+        if decoder.config().transformers.is_some() {
+            comparison.tolerance += response.largest_share_of_jumps();
+        }
+        comparisons.push(comparison);
     }
     Ok(comparisons)
 }
@@ -109,6 +114,13 @@ impl Response {
         }
     }
 
+    /// A log-prob jumps where a token moves to another expert. That adds to w·d, but not to the gradient.
+    /// The second difference has the same jump, which bounds its relative contribution.
+    fn largest_share_of_jumps(&self) -> f32 {
+        let total = |values: &[f32]| values.iter().map(|value| value.abs()).sum::<f32>();
+        total(&self.second) / total(&self.first).max(f32::MIN_POSITIVE)
+    }
+
     /// Compares w·d with the value that the gradient predicts.
     fn compare(&self, part: Part, weights: &[f32], predicted: f64) -> Comparison {
         let measured = dot(weights, &self.first);
@@ -134,7 +146,59 @@ impl Response {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use tina_gpu_emulator::with_gpu_where;
+    use tina_model_files::{BatchSizes, ModelConfig, Tokenizer, weights::MapWeights};
+
     use super::*;
+    use crate::{Decoder, Device, DeviceName, LoadOptions};
+
+    /// In a whole check, the comparison with smaller passes would find this defect first.
+    #[test]
+    #[ignore = "slow; .ci/run runs it"]
+    fn slow_a_wrong_backward_pass_fails_only_for_the_modules_that_it_reaches() -> Result<(), String>
+    {
+        with_gpu_where(
+            &[("TINA_GPU_EMULATOR_SPOIL", "rope_backward_64:sign")],
+            || {
+                let model = json!({
+                    "model_type": "llama", "vocab_size": 32, "hidden_size": 64, "intermediate_size": 64,
+                    "num_hidden_layers": 1, "num_attention_heads": 1, "max_position_embeddings": 64,
+                });
+                let config = ModelConfig::from_hf_json(&model.to_string()).unwrap();
+                let options = LoadOptions::for_training(Device::open(DeviceName::Cuda(0)).unwrap());
+                let weights = MapWeights::random(&config, 1).unwrap();
+                let decoder = Decoder::load(&config, &weights, &options).unwrap();
+
+                let letters = ('a'..='z')
+                    .zip(0..)
+                    .map(|(letter, id)| (letter.to_string(), json!(id)));
+                let vocab = serde_json::Map::from_iter(letters);
+                let tokenizer = json!({ "added_tokens": [], "model": { "type": "BPE", "vocab": vocab, "merges": [] } });
+                let tokenizer = Tokenizer::from_json(tokenizer.to_string().as_bytes()).unwrap();
+                let sizes = BatchSizes {
+                    lora: Adapter::random(8, &config, 1).unwrap().config().clone(),
+                    sequence_tokens: 32,
+                    decoding_rows: 1,
+                    training: None,
+                };
+
+                let inputs = Inputs::new(&decoder, &tokenizer, &sizes).unwrap();
+                let comparisons = compare(&inputs, 400).unwrap();
+                let failed = comparisons.iter().filter(|one| !one.has_passed());
+                let failed = Vec::from_iter(failed.map(ToString::to_string));
+                let is_reached = |text: &String| {
+                    ["q_proj", "k_proj", "v_proj"]
+                        .iter()
+                        .any(|name| text.contains(name))
+                };
+                assert!(
+                    !failed.is_empty() && failed.iter().all(is_reached),
+                    "{comparisons:#?}"
+                );
+            },
+        )
+    }
 
     /// The log-probs are slope * x + curvature * x² at x = -1, 0 and 1.
     fn response(slopes: &[f32], curvature: f32) -> Response {

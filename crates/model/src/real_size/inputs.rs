@@ -45,7 +45,7 @@ pub(super) struct Inputs<'a> {
 }
 
 impl<'a> Inputs<'a> {
-    /// Finds an adapter of the right strength, which depends on the scale of the model's weights.
+    /// Finds an adapter of a suitable strength, which depends on the scale of the model's weights.
     pub(super) fn new(
         decoder: &'a Decoder,
         tokenizer: &'a Tokenizer,

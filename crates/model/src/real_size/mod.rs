@@ -22,14 +22,14 @@ mod sampling;
 mod startup;
 mod training;
 
-use std::time::Instant;
+use std::{mem::discriminant, time::Instant};
 
-use tina_model_files::{BatchSizes, ModelError, Result, Tokenizer};
+use tina_model_files::{BatchSizes, Result, Tokenizer};
 use tracing::{debug, info};
 
 pub use self::comparison::{Comparison, Part};
 use self::inputs::Inputs;
-use crate::Decoder;
+use crate::{Decoder, Device};
 
 /// In a very short sequence, the gradient of the queries is nothing but rounding errors.
 const MIN_SEQUENCE_TOKENS: usize = 16;
@@ -40,12 +40,23 @@ const MIN_MICRO_BATCH_TOKENS: usize = 64;
 pub struct RealSizeReport {
     pub comparisons: Vec<Comparison>,
     pub seconds: f64,
+    /// Whether a batch was smaller than requested, because the device ran out of memory.
+    is_reduced: bool,
 }
 
 impl RealSizeReport {
-    /// Returns the first failed comparison. Later ones may only be its consequences.
+    /// Returns the worst failure of the first kind of comparison that has any. Later kinds may fail
+    /// only as a consequence.
     pub fn failure(&self) -> Option<&Comparison> {
-        self.comparisons.iter().find(|one| !one.has_passed())
+        let mut failed = self
+            .comparisons
+            .iter()
+            .filter(|one| !one.has_passed())
+            .peekable();
+        let kind = discriminant(&failed.peek()?.part);
+        failed
+            .filter(|one| discriminant(&one.part) == kind)
+            .max_by(|a, b| a.share().abs().total_cmp(&b.share().abs()))
     }
 
     /// Returns the largest error as a fraction of its tolerance.
@@ -56,6 +67,8 @@ impl RealSizeReport {
 }
 
 /// Checks sampling, and also training if `sizes` has it, whether or not the device has passed before.
+/// After a failure, Tina's CUDA backend tries the fallbacks of its self-test. Those, and batches that had
+/// to be smaller, are reported by [`Decoder::device_warning`].
 ///
 /// # Errors
 /// Fails if a comparison fails, and names the part that is wrong. It also fails if the device has too
@@ -65,19 +78,42 @@ pub fn check_at_real_size(
     tokenizer: &Tokenizer,
     sizes: &BatchSizes,
 ) -> Result<RealSizeReport> {
-    let report = compare(decoder, tokenizer, sizes, OnFailure::Stop)?;
-    match report.failure() {
-        Some(failed) => Err(wrong_results(decoder, failed)),
-        None => Ok(report),
+    loop {
+        let report = compare(decoder, tokenizer, sizes, OnFailure::Stop)?;
+        if let Some(failed) = report.failure() {
+            fall_back(decoder, failed)?;
+            continue;
+        }
+        if report.is_reduced {
+            let warning =
+                "the check at real size has passed, but memory allowed only smaller batches";
+            decoder.add_warning(warning.to_owned());
+        }
+        return Ok(report);
     }
 }
 
-fn wrong_results(decoder: &Decoder, failed: &Comparison) -> ModelError {
+/// Switches to a more conservative way to run kernels. Fails if none is left that could fix `failed`.
+fn fall_back(decoder: &Decoder, failed: &Comparison) -> Result<()> {
     let device = decoder.device();
-    device.wrong_results(format!(
-        "{} fails the check at real size: {failed}",
-        device.name()
-    ))
+    let mut fallback = None;
+    if let Device::Cuda(gpu) = device {
+        fallback = gpu.fall_back_to_ptx()?;
+        if fallback.is_none() && matches!(failed.part, Part::Decoding { .. }) {
+            fallback = gpu.fall_back_to_plain_launches();
+        }
+    }
+
+    let Some(fallback) = fallback else {
+        let name = device.name();
+        return Err(device.wrong_results(format!(
+            "{name} fails the check at real size: {failed} (TINA_REAL_SIZE_CHECK=off skips this check)"
+        )));
+    };
+    decoder.add_warning(format!(
+        "the GPU failed the check at real size ({failed}), so it now uses {fallback}"
+    ));
+    Ok(())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,9 +122,12 @@ enum OnFailure {
     Continue,
 }
 
-/// A stage takes a batch size, which is halved whenever the stage runs out of memory.
-struct Stage {
-    run: fn(&Inputs<'_>, usize) -> Result<Vec<Comparison>>,
+/// Compares the results of a batch of the given size.
+type Stage = fn(&Inputs<'_>, usize) -> Result<Vec<Comparison>>;
+
+/// Stages with a common batch size, which is halved whenever one of them runs out of memory.
+struct Stages {
+    stages: &'static [Stage],
     size: usize,
     min_size: usize,
 }
@@ -107,31 +146,38 @@ fn compare(
     };
     let inputs = Inputs::new(decoder, tokenizer, sizes)?;
 
-    let mut comparisons = vec![inputs.adapter_effect()];
-    for stage in stages(decoder, sizes) {
-        if on_failure == OnFailure::Stop && !comparisons.iter().all(Comparison::has_passed) {
-            break;
+    let mut report = RealSizeReport {
+        comparisons: vec![inputs.adapter_effect()],
+        seconds: 0.0,
+        is_reduced: false,
+    };
+    for mut group in stages(decoder, sizes) {
+        let requested = group.size;
+        for stage in group.stages {
+            if on_failure == OnFailure::Continue || report.failure().is_none() {
+                report
+                    .comparisons
+                    .extend(group.run_within_memory(*stage, &inputs)?);
+            }
         }
-        comparisons.extend(stage.run_within_memory(&inputs)?);
+        report.is_reduced |= group.size < requested;
     }
 
-    for comparison in &comparisons {
+    for comparison in &report.comparisons {
         debug!("check at real size: {comparison}");
     }
-    Ok(RealSizeReport {
-        comparisons,
-        seconds: started.elapsed().as_secs_f64(),
-    })
+    report.seconds = started.elapsed().as_secs_f64();
+    Ok(report)
 }
 
-fn stages(decoder: &Decoder, sizes: &BatchSizes) -> Vec<Stage> {
-    let mut stages = vec![Stage {
-        run: sampling::compare,
+fn stages(decoder: &Decoder, sizes: &BatchSizes) -> Vec<Stages> {
+    let sampling = Stages {
+        stages: &[sampling::compare],
         size: sizes.decoding_rows,
         min_size: 1,
-    }];
+    };
     let Some(training) = &sizes.training else {
-        return stages;
+        return vec![sampling];
     };
 
     let longest = sizes.sequence_tokens;
@@ -141,30 +187,27 @@ fn stages(decoder: &Decoder, sizes: &BatchSizes) -> Vec<Stage> {
     };
     // A sequence that exceeds the budget gets a micro-batch of its own.
     let tokens = budget.min(training.sequences * longest).max(longest);
-    for run in [training::compare, finite_differences::compare] {
-        stages.push(Stage {
-            run,
-            size: tokens.max(MIN_MICRO_BATCH_TOKENS),
-            min_size: MIN_MICRO_BATCH_TOKENS,
-        });
-    }
-    stages
+    let training = Stages {
+        stages: &[training::compare, finite_differences::compare],
+        size: tokens.max(MIN_MICRO_BATCH_TOKENS),
+        min_size: MIN_MICRO_BATCH_TOKENS,
+    };
+    vec![sampling, training]
 }
 
-impl Stage {
+impl Stages {
     /// A run also decodes fewer sequences, or splits its micro-batches, if they don't fit.
-    fn run_within_memory(&self, inputs: &Inputs<'_>) -> Result<Vec<Comparison>> {
-        let mut size = self.size;
+    fn run_within_memory(&mut self, stage: Stage, inputs: &Inputs<'_>) -> Result<Vec<Comparison>> {
         loop {
-            let result = (self.run)(inputs, size);
+            let result = stage(inputs, self.size);
             inputs.decoder.free_training_memory();
             match result {
-                Err(error) if error.is_out_of_memory() && size / 2 >= self.min_size => {
+                Err(error) if error.is_out_of_memory() && self.size / 2 >= self.min_size => {
+                    self.size /= 2;
                     info!(
-                        size,
+                        size = self.size,
                         "the check at real size is out of memory, and halves its batch"
                     );
-                    size /= 2;
                 }
                 result => return result,
             }

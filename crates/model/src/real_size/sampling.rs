@@ -9,13 +9,14 @@ use super::{
     inputs::{Inputs, logits_from},
 };
 use crate::{
-    AllowedTokens, Distribution, KvCache, PromptKv, SampleSpec,
+    AllowedTokens, Device, Distribution, KvCache, PromptKv, SampleSpec,
     kernels::scatter::mix,
     vectors::{largest, logit_error, median},
 };
 
 /// The first step captures a CUDA graph, and the others replay it.
 const STEPS: usize = 5;
+const SMALL_CHUNK_TOKENS: usize = 64;
 /// The error of a row of logits, relative to its spread.
 const LOGITS: Tolerance = Tolerance {
     min: 0.01,
@@ -72,8 +73,7 @@ pub(super) fn compare(inputs: &Inputs<'_>, rows: usize) -> Result<Vec<Comparison
     let tolerance = LOGITS.for_noise(noise);
 
     let decoder = inputs.decoder;
-    // The prompts need pages too, even if fewer sequences use them.
-    let mut cache = decoder.new_cache(rows + texts.len(), longest)?;
+    let mut cache = new_cache(inputs, &texts, rows)?;
     let prompts: Vec<&[u32]> = texts.iter().map(Text::prompt).collect();
     let prefilled = decoder.prefill(&mut cache, &prompts, Some(&inputs.adapter))?;
 
@@ -92,16 +92,22 @@ pub(super) fn compare(inputs: &Inputs<'_>, rows: usize) -> Result<Vec<Comparison
     let (prompt, logits) = prefilled.first().ok_or(ModelError::AnotherDecoder)?;
     comparisons.push(compare_sampling(inputs, prompt, logits, rows)?);
 
-    for (slot, (prompt, _)) in (0..rows).zip(prefilled.iter().cycle()) {
-        cache.attach(slot, prompt)?;
-    }
-    let errors = decoding_errors(inputs, &mut cache, &texts, rows)?;
+    let prompts: Vec<PromptKv> = prefilled.into_iter().map(|(prompt, _)| prompt).collect();
+    let errors = decoding_errors(inputs, cache, prompts, &texts, rows)?;
+    let is_correct = |errors: &[f32]| largest(errors.iter().copied()) <= tolerance;
+    // Decoding reads the keys and values that prefill has written, so either can be wrong.
+    let is_prefill_wrong =
+        !is_correct(&errors) && is_correct(&errors_after_small_chunks(inputs, &texts, rows)?);
+
     for (index, text) in texts.iter().enumerate().take(rows) {
+        let tokens = text.prompt_tokens;
+        let part = if is_prefill_wrong {
+            Part::Prefill { tokens }
+        } else {
+            Part::Decoding { rows, tokens }
+        };
         comparisons.push(Comparison {
-            part: Part::Decoding {
-                rows,
-                tokens: text.prompt_tokens,
-            },
+            part,
             error: largest(errors[index..].iter().step_by(texts.len()).copied()),
             tolerance,
         });
@@ -109,15 +115,51 @@ pub(super) fn compare(inputs: &Inputs<'_>, rows: usize) -> Result<Vec<Comparison
     Ok(comparisons)
 }
 
+fn new_cache(inputs: &Inputs<'_>, texts: &[Text], rows: usize) -> Result<KvCache> {
+    // The prompts need pages too, even if fewer sequences use them.
+    let slots = rows + texts.len();
+    inputs
+        .decoder
+        .new_cache(slots, inputs.sizes.sequence_tokens)
+}
+
+/// Decodes again, after a prefill in chunks that are no larger than the self-test's.
+fn errors_after_small_chunks(inputs: &Inputs<'_>, texts: &[Text], rows: usize) -> Result<Vec<f32>> {
+    let (decoder, adapter) = (inputs.decoder, Some(&inputs.adapter));
+    let mut cache = new_cache(inputs, texts, rows)?;
+    let mut prompts = Vec::new();
+    let mut logits = Vec::new();
+    for text in texts {
+        let mut prompt = decoder.open_prompt(&mut cache, text.prompt())?;
+        while prompt.remaining() > 0 {
+            let chunk = prompt.remaining().min(SMALL_CHUNK_TOKENS);
+            decoder.advance(
+                &mut cache,
+                &mut [(&mut prompt, chunk)],
+                &[],
+                adapter,
+                &mut logits,
+            )?;
+        }
+        prompts.push(prompt.finish()?);
+    }
+    decoding_errors(inputs, cache, prompts, texts, rows)
+}
+
 /// Returns each sequence's median error over the steps. A defect spoils most steps, whereas rounding
 /// has a large effect only at a few positions.
 fn decoding_errors(
     inputs: &Inputs<'_>,
-    cache: &mut KvCache,
+    mut cache: KvCache,
+    prompts: Vec<PromptKv>,
     texts: &[Text],
     rows: usize,
 ) -> Result<Vec<f32>> {
     let decoder = inputs.decoder;
+    for (slot, prompt) in (0..rows).zip(prompts.iter().cycle()) {
+        cache.attach(slot, prompt)?;
+    }
+
     let mut errors = vec![Vec::new(); rows];
     let mut logits = Vec::new();
     for step in 0..steps(inputs) {
@@ -126,7 +168,7 @@ fn decoding_errors(
             .cycle()
             .map(|text| text.tokens[text.prompt_tokens + step]);
         let batch: Vec<(usize, u32)> = (0..rows).zip(next).collect();
-        decoder.decode(cache, &batch, Some(&inputs.adapter), &mut logits)?;
+        decoder.decode(&mut cache, &batch, Some(&inputs.adapter), &mut logits)?;
 
         let found = logits.chunks_exact(decoder.config().vocab_size);
         for ((errors, found), text) in errors.iter_mut().zip(found).zip(texts.iter().cycle()) {
@@ -146,11 +188,15 @@ fn compare_sampling(
     let words = logits.len().div_ceil(32) as u64;
     let bits: Vec<u32> = (1..=words).map(|word| mix(word) as u32).collect();
     let constraint = AllowedTokens::from_bits(&bits);
-    let truncated = Distribution {
+    let mut truncated = Distribution {
         temperature: 0.7,
-        top_p: 0.95,
         ..Distribution::FULL
     };
+    match inputs.decoder.device() {
+        // PyTorch's 16-bit logits have ties, which its top-p keeps together, unlike the CPU's.
+        Device::Torch(_) => truncated.min_p = 0.05,
+        Device::Cpu | Device::Cuda(_) => truncated.top_p = 0.95,
+    }
     let kinds = [
         (Distribution::FULL, AllowedTokens::ALL),
         (truncated, AllowedTokens::ALL),

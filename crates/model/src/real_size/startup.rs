@@ -5,7 +5,7 @@ use std::env;
 use tina_model_files::{BatchSizes, ModelError, OpenedModel, Result};
 use tracing::{debug, info};
 
-use super::{Comparison, OnFailure, Part, compare, record::PassRecord, wrong_results};
+use super::{OnFailure, check_at_real_size, compare, record::PassRecord};
 use crate::{Decoder, Device, cuda::GpuSwitches};
 
 const VARIABLE: &str = "TINA_REAL_SIZE_CHECK";
@@ -44,8 +44,7 @@ impl Mode {
 }
 
 impl Decoder {
-    /// Runs the check at real size if it is due. After a failure, Tina's CUDA backend tries the same
-    /// fallbacks as in its self-test.
+    /// Runs [`check_at_real_size`] if it is due.
     ///
     /// # Errors
     /// Fails if the device computes wrong results. The error names the part that is wrong.
@@ -55,7 +54,7 @@ impl Decoder {
             return Ok(());
         }
 
-        let checked = self.check_until_passed(model, sizes, mode);
+        let checked = self.check_unless_passed(model, sizes, mode);
         crate::memory::release_free_heap();
         match checked {
             // The run may need less, and otherwise says better what to change.
@@ -69,61 +68,38 @@ impl Decoder {
         }
     }
 
-    fn check_until_passed(
+    fn check_unless_passed(
         &self,
         model: &OpenedModel,
         sizes: &BatchSizes,
         mode: Mode,
     ) -> Result<()> {
-        let on_failure = match mode {
-            Mode::Time => OnFailure::Continue,
-            Mode::Auto | Mode::On | Mode::Off => OnFailure::Stop,
+        let record = || PassRecord::new(self, &model.digest, sizes);
+        if mode == Mode::Auto && record()?.exists() {
+            info!("the device has passed the check at real size before");
+            return Ok(());
+        }
+
+        info!("checking the model at the run's batch sizes");
+        let tokenizer = &model.text.tokenizer;
+        let report = match mode {
+            Mode::Time => compare(self, tokenizer, sizes, OnFailure::Continue)?,
+            Mode::Auto | Mode::On | Mode::Off => check_at_real_size(self, tokenizer, sizes)?,
         };
-        loop {
-            let record = PassRecord::new(self, &model.digest, sizes)?;
-            if mode == Mode::Auto && record.exists() {
-                info!("the device has passed the check at real size before");
-                return Ok(());
-            }
+        let (seconds, largest_share) = (report.seconds, report.largest_share());
+        info!(
+            seconds,
+            largest_share, "the check at real size has finished"
+        );
 
-            info!("checking the model at the run's batch sizes");
-            let report = compare(self, &model.text.tokenizer, sizes, on_failure)?;
-            let (seconds, largest_share) = (report.seconds, report.largest_share());
-            info!(
-                seconds,
-                largest_share, "the check at real size has finished"
-            );
-
-            if mode == Mode::Time {
-                return Ok(());
-            }
-            let Some(failed) = report.failure() else {
-                if let Err(error) = record.write() {
-                    debug!(%error, "can't remember that the device has passed");
-                }
-                return Ok(());
-            };
-            let Some(fallback) = self.fall_back(failed)? else {
-                return Err(wrong_results(self, failed));
-            };
-            self.add_warning(format!(
-                "the GPU failed the check at real size ({failed}), so it now uses {fallback}"
-            ));
+        if mode == Mode::Time || report.is_reduced {
+            return Ok(());
         }
-    }
-
-    /// Switches to a more conservative way to run kernels, if one could fix `failed`, and describes it.
-    fn fall_back(&self, failed: &Comparison) -> Result<Option<&'static str>> {
-        let Device::Cuda(gpu) = self.device() else {
-            return Ok(None);
-        };
-        if let Some(fallback) = gpu.fall_back_to_ptx()? {
-            return Ok(Some(fallback));
+        // The record is described again, because only the setup after any fallbacks has passed.
+        if let Err(error) = record()?.write() {
+            debug!(%error, "can't remember that the device has passed");
         }
-        if matches!(failed.part, Part::Decoding { .. }) {
-            return Ok(gpu.fall_back_to_plain_launches());
-        }
-        Ok(None)
+        Ok(())
     }
 }
 

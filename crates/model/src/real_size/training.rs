@@ -83,6 +83,17 @@ impl MicroBatch {
         (rows, targets)
     }
 
+    /// Returns the log-probs of the completions, by scoring each sequence alone.
+    fn separate_log_probs(&self, decoder: &Decoder, adapter: &Adapter) -> Result<Vec<f32>> {
+        let mut log_probs = Vec::new();
+        for completion in &self.completions {
+            let sequence = [&self.prompt[..], completion].concat();
+            let all = decoder.sequence_log_probs(&sequence, Some(adapter), &DISTRIBUTION)?;
+            log_probs.extend_from_slice(&all[self.prompt.len() - 1..]);
+        }
+        Ok(log_probs)
+    }
+
     /// Returns the log-probs of the completions from one training pass.
     pub(super) fn log_probs(
         &self,
@@ -140,21 +151,15 @@ pub(super) fn compare(inputs: &Inputs<'_>, tokens: usize) -> Result<Vec<Comparis
     Ok(comparisons)
 }
 
+/// The noise is that of the reference, because a defect in the full pass may differ from call to call.
 fn compare_forward(inputs: &Inputs<'_>, batch: &MicroBatch, tokens: usize) -> Result<Comparison> {
-    let (decoder, adapter) = (inputs.decoder, &inputs.adapter);
-    let mut expected = Vec::new();
-    for completion in &batch.completions {
-        let sequence = [&batch.prompt[..], completion].concat();
-        let all = decoder.sequence_log_probs(&sequence, Some(adapter), &DISTRIBUTION)?;
-        expected.extend_from_slice(&all[batch.prompt.len() - 1..]);
-    }
-
-    let found = batch.log_probs(decoder, adapter, None)?;
-    let nudged = batch.log_probs(decoder, &inputs.nudged, None)?;
+    let expected = batch.separate_log_probs(inputs.decoder, &inputs.adapter)?;
+    let nudged = batch.separate_log_probs(inputs.decoder, &inputs.nudged)?;
+    let found = batch.log_probs(inputs.decoder, &inputs.adapter, None)?;
     Ok(Comparison {
         part: Part::Forward { tokens },
         error: worst_window(&expected, &found),
-        tolerance: LOG_PROBS.for_noise(worst_window(&found, &nudged)),
+        tolerance: LOG_PROBS.for_noise(worst_window(&expected, &nudged)),
     })
 }
 
@@ -186,9 +191,9 @@ fn compare_backward(
     let found = gradient(decoder, &whole, &weights, adapter, dropout)?;
     let expected = gradient(decoder, &parts, &weights, adapter, dropout)?;
     let errors = matrix_errors(&expected, &found)?;
-    drop(expected);
-    let nudged = gradient(decoder, &whole, &weights, &inputs.nudged, dropout)?;
-    let noises = matrix_errors(&found, &nudged)?;
+    drop(found);
+    let nudged = gradient(decoder, &parts, &weights, &inputs.nudged, dropout)?;
+    let noises = matrix_errors(&expected, &nudged)?;
 
     let mut comparisons = Vec::new();
     for (module, layers) in inputs.modules() {
