@@ -329,23 +329,40 @@ fn wrong_machine_code_is_replaced_by_ptx() {
 fn a_defect_that_only_large_matrices_have_is_found_in_the_loaded_model() {
     let bench = Bench::new();
     bench.write_model([384, 64, 6, 1]);
-    let output = tina()
-        .args([
-            "sample",
-            "--device",
-            "cuda:0",
-            "--max-tokens",
-            "1",
-            "--model",
-        ])
-        .args([bench.path("model"), "say 3".into()])
-        .env(SPOIL, "cuBLASLt:sign:wide")
-        .output()
-        .unwrap();
-    let error = String::from_utf8(output.stderr).unwrap();
+    let sample = || {
+        let output = tina()
+            .args([
+                "sample",
+                "--device",
+                "cuda:0",
+                "--max-tokens",
+                "1",
+                "--model",
+            ])
+            .args([bench.path("model"), "say 3".into()])
+            .env(SPOIL, "cuBLASLt:sign:wide")
+            .output()
+            .unwrap();
+        (
+            output.status.success(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    };
+
+    // A random model's logits are so flat that the defect moves them no more than rounding might.
+    let (has_sampled, said) = sample();
+    assert!(has_sampled && said.contains("which is unusual"), "{said}");
+
+    // A trained model's logits are several times as far apart.
+    let file = bench.path("model/model.safetensors");
+    let mut weights = candle_core::safetensors::load(&file, &candle_core::Device::Cpu).unwrap();
+    let head = (&weights["lm_head.weight"] * 3.0).unwrap();
+    weights.insert("lm_head.weight".to_owned(), head);
+    candle_core::safetensors::save(&weights, file).unwrap();
+    let (has_sampled, said) = sample();
     assert!(
-        error.contains("although a small model gave correct results"),
-        "{error}"
+        !has_sampled && said.contains("although a small model gave correct results"),
+        "{said}"
     );
 }
 
