@@ -9,6 +9,7 @@
 //! A checkpoint is written atomically: to a temporary folder, which is then synced and renamed.
 //! `retention` decides which ones are kept.
 
+mod lock;
 mod retention;
 
 use std::{
@@ -26,6 +27,7 @@ use tina_proto::{
 };
 use tracing::warn;
 
+use self::lock::lock;
 pub use self::retention::Retention;
 
 const FORMAT: u32 = 1;
@@ -135,6 +137,7 @@ impl CheckpointStore {
 
     pub fn save(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
         fs::create_dir_all(&self.folder).map_err(io_error(&self.folder))?;
+        let _lock = lock(&self.folder);
         self.sweep()?;
         let name = self.names.name(checkpoint.version.step);
         let temporary = self.folder.join(format!("{TEMPORARY}{name}"));
@@ -159,6 +162,7 @@ impl CheckpointStore {
 
     /// Deletes the checkpoints after `step`, which belong to steps that the journal doesn't have.
     pub fn remove_after(&self, step: u64) -> Result<(), CheckpointError> {
+        let _lock = lock(&self.folder);
         let mut later = self.steps()?;
         later.retain(|own| *own > step);
         self.remove(&later)
@@ -166,6 +170,7 @@ impl CheckpointStore {
 
     /// Deletes the checkpoint of `step`, if there is one.
     pub fn remove_step(&self, step: u64) -> Result<(), CheckpointError> {
+        let _lock = lock(&self.folder);
         let mut found = self.steps()?;
         found.retain(|own| *own == step);
         self.remove(&found)
@@ -173,6 +178,7 @@ impl CheckpointStore {
 
     /// Deletes the checkpoints up to `step` that `retention` doesn't keep.
     pub fn thin(&self, step: u64, retention: Retention) -> Result<(), CheckpointError> {
+        let _lock = lock(&self.folder);
         let mut steps = self.steps()?;
         steps.retain(|own| *own <= step);
         self.remove(&retention.stale(steps))

@@ -180,3 +180,23 @@ fn another_run_in_the_same_folder_is_left_alone() {
     }
     assert_eq!(newest(&store, 2), Some(checkpoint(2)));
 }
+
+#[test]
+fn two_learners_can_save_the_same_steps_at_once() {
+    let (_folder, store) = store_with(0..=0);
+    let retention = Retention {
+        count: 2,
+        end_of_sft: 0,
+    };
+    let save_all = || {
+        for step in 1..=20 {
+            store.save(&checkpoint(step)).unwrap();
+            store.thin(step, retention).unwrap();
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(save_all);
+        save_all();
+    });
+    assert_eq!(newest(&store, 20), Some(checkpoint(20)));
+}
