@@ -60,7 +60,7 @@ fn unfinished_completions_show_their_tokens_and_the_time_left() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn slow_passes_that_outlast_the_progress_timeout_end_no_process() {
-    let bench = with_long_context(100);
+    let bench = with_long_context(300);
     let keys = format!(
         "run.steps=1 data.system_prompt={} data.max_prompt_tokens=4000 data.held_out=0 eval.problems=0 \
          algorithm.prompts_per_step=1 algorithm.completions_per_prompt=2 algorithm.kl_beta=0.04 \
