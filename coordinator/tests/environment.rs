@@ -80,6 +80,11 @@ def by_messages(e):
     return 1, called["name"] + json.dumps(called["input"], separators=(",", ":"))
 def one_turn(e):
     return 1, ask(e, "hi")
+def by_names(e):
+    for name in e["task"]["names"]:
+        e["task"]["fields"] = {"model": name}
+        said = ask(e, "hi")
+    return 1, said
 def again(e):
     return 1, ask(e, "hi") + ask(e, "hi", **{"x-stainless-retry-count": "1"}) + ask(e, "hi")
 def hangs_up(e):
@@ -213,6 +218,7 @@ impl EnvironmentFixture {
             start_timeout_s: 30.0,
             max_calls: 8,
             max_tokens: 200,
+            model_names: Vec::new(),
         };
         let (calls, mut asked) = mpsc::unbounded_channel();
         let tokenizer = text.tokenizer.clone();
@@ -397,6 +403,31 @@ async fn what_is_beyond_the_limits_is_refused_and_the_program_still_gives_its_re
 }
 
 #[tokio::test]
+async fn the_policy_is_not_trained_in_the_role_of_another_model() {
+    if !python_or_skip() {
+        return;
+    }
+    let fixture = EnvironmentFixture::new().await;
+    let play = |names: [&str; 2]| fixture.play(json!({"play": "by_names", "names": names}));
+
+    let judged = play(["tina", "large-judge"]).await;
+    let refused = judged.response.reason.as_deref();
+    assert_eq!(refused, Some("404 model_not_found false"));
+    assert_eq!(fixture.read(&judged.completion).len(), 1);
+
+    let simulated = play(["user-simulator", "tina"]).await.response.verdict;
+    assert!(
+        matches!(&simulated, RewardScore::Unscored(reason) if reason.contains("user-simulator")),
+        "{simulated:?}"
+    );
+
+    // An unchanged agent never uses the policy's own name.
+    let unchanged = play(["gpt-5", "claude"]).await;
+    assert_eq!(unchanged.response.verdict, RewardScore::Scored(1.0));
+    assert_eq!(fixture.read(&unchanged.completion).len(), 2);
+}
+
+#[tokio::test]
 async fn programs_that_misbehave_cost_one_episode() {
     if !python_or_skip() {
         return;
@@ -446,6 +477,7 @@ async fn three_unresponsive_processes_fail_the_environment_with_the_log_tail() {
         start_timeout_s: 5.0,
         max_calls: 8,
         max_tokens: 200,
+        model_names: Vec::new(),
     };
     let log = Some(folder.path().join("environment.log"));
     let (calls, _asked) = mpsc::unbounded_channel();

@@ -123,6 +123,48 @@ fn a_fork_imitates_the_same_episodes_as_its_parent() {
     assert!(bench.final_adapter("fork") == bench.final_adapter("parent"));
 }
 
+/// Requests a judge's verdict with the variables that `OpenAI()` reads, and then a prefill.
+const JUDGED: &str = r#"
+import json, os, sys, urllib.error, urllib.request
+def ask(**fields):
+    body = json.dumps({"messages": [{"role": "user", "content": "hi"}], **fields}).encode()
+    headers = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"], "Content-Type": "application/json"}
+    try:
+        urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers))
+        return "answered"
+    except urllib.error.HTTPError as error:
+        return json.load(error)["error"]["message"]
+for line in sys.stdin:
+    said = [ask(model="tina", temperature=0.123), ask(model="large-judge"), ask(continue_final_message=True)]
+    reason = " | ".join([os.environ["TINA_ORIGINAL_OPENAI_API_KEY"], *said])
+    print(json.dumps({"id": json.loads(line)["id"], "reward": 1, "reason": reason}), flush=True)
+"#;
+
+#[test]
+fn a_program_keeps_the_users_key_and_is_told_what_it_does_not_get() {
+    let Some(bench) = bench() else { return };
+    fs::write(bench.path("game.py"), JUDGED).unwrap();
+    let mut play = crate::fixtures::tina();
+    play.current_dir(bench.path("."))
+        .env("OPENAI_API_KEY", "the-users-key")
+        .args(["play", "run.toml", "--set=run.name=game", "--episodes=2"]);
+    let output = play.output().unwrap();
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+
+    let told = "the-users-key | answered | model: \"large-judge\" is not the policy";
+    assert!(stdout.contains(told), "{stdout}{stderr}");
+    assert!(stdout.contains("continue_final_message: is not supported in an environment"));
+    for warning in [
+        "TINA_ORIGINAL_OPENAI_API_KEY",
+        "is refused",
+        "sampling.temperature",
+    ] {
+        assert_eq!(stderr.matches(warning).count(), 1, "{warning}: {stderr}");
+    }
+    assert!(!stderr.contains("the-users-key"), "{stderr}");
+}
+
 #[test]
 fn environment_processes_are_killed_when_an_episode_fails() {
     let Some(bench) = bench() else { return };

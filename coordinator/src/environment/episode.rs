@@ -19,12 +19,13 @@ use tina_proto::v1::{self, SamplingParams};
 use tina_results::Completion;
 use tina_reward::RewardScore;
 use tina_scoring::programs::{ProgramClock, ProgramResponse};
-use tina_serve::{ApiError, ChatApi, ChatFormat, ChatRequest, ChatResponse};
+use tina_serve::{ApiError, ChatApi, ChatFormat, ChatRequest, ChatResponse, warn_once};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::{
     FinishedEpisode,
     conversation::{CallPrompt, CallTree},
+    model_names::{self, Addressee, ModelNames, POLICY},
 };
 
 /// The position of an episode in the run, its task and its sampling parameters.
@@ -66,6 +67,8 @@ pub(super) struct EpisodeModel {
     pub(super) max_calls: u32,
     /// The maximum conversation length in tokens, including responses.
     pub(super) max_tokens: usize,
+    /// The configured names of the policy.
+    pub(super) names: Vec<String>,
 }
 
 /// Identifies a request by its content, so that retries can be recognized.
@@ -119,6 +122,9 @@ struct EpisodeState {
     abandoned: HashMap<RequestKey, VecDeque<PendingReply>>,
     /// Whether a request was refused because of `max_calls` or `max_tokens`.
     hit_limit: bool,
+    model_names: ModelNames,
+    /// The name of another model, if the policy has turned out to have answered in its place.
+    impersonated: Option<String>,
     last_worker: Arc<str>,
     /// Whether the program has returned its reward.
     over: bool,
@@ -278,6 +284,9 @@ impl Episode {
     /// Validates a chat completions request and counts it toward `environment.max_calls`.
     fn admit(&self, body: &Map<String, Value>) -> Result<AdmittedRequest, ApiError> {
         let mut state = self.open_state()?;
+        self.check_model(&mut state, body)?;
+        self.warn_of_sampling_fields(body);
+
         let most = self.model.max_calls;
         if state.response_ids.len() >= most as usize {
             state.hit_limit = true;
@@ -291,6 +300,70 @@ impl Episode {
             // fall back to the original request.
             Err(error) if error.param.as_deref() == Some("messages") => self.read(&mut state, body),
             question => question,
+        }
+    }
+
+    /// Refuses a request that is meant for another model than the policy.
+    fn check_model(
+        &self,
+        state: &mut EpisodeState,
+        body: &Map<String, Value>,
+    ) -> Result<(), ApiError> {
+        let name = body
+            .get("model")
+            .and_then(Value::as_str)
+            .unwrap_or_default();
+        match state.model_names.resolve(name, &self.model.names) {
+            Addressee::Policy => {}
+            Addressee::AssumedPolicy => warn_once(&format!(
+                "the policy answers the environment's requests for {name:?}, and is trained on those \
+                 responses. {}",
+                model_names::remedy(name)
+            )),
+            Addressee::PolicyAfter(other) => state.impersonated = Some(other),
+            Addressee::OtherModel => {
+                let problem = format!(
+                    "{name:?} is not the policy, which is the only model at this URL. {}",
+                    model_names::remedy(name)
+                );
+                // The program may catch the error, and return a default reward.
+                warn_once(&format!(
+                    "a request of the environment is refused: {problem}"
+                ));
+                return Err(ApiError {
+                    status: 404,
+                    code: Some("model_not_found"),
+                    ..ApiError::field("model", problem)
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns of fields that the run's sampling parameters override. They aren't refused, because
+    /// most agents send one.
+    fn warn_of_sampling_fields(&self, body: &Map<String, Value>) {
+        let run = &self.model.format.sampling;
+        for (name, own) in [
+            ("temperature", run.temperature),
+            ("top_p", run.top_p),
+            ("top_k", run.top_k as f32),
+            ("min_p", run.min_p),
+        ] {
+            // A `top_k` of -1 is the same as 0.
+            let wanted = body.get(name).and_then(Value::as_f64);
+            if wanted.is_some_and(|wanted| (wanted as f32).max(0.0) != own) {
+                warn_once(&format!(
+                    "the {name} of the environment's requests is ignored, because the learner must \
+                     know the sampling distribution; set sampling.{name} instead"
+                ));
+            }
+        }
+        if body.get("seed").is_some_and(|seed| !seed.is_null()) {
+            warn_once(
+                "the seed of the environment's requests is ignored, because the episodes of a group \
+                 must differ; set run.seed instead",
+            );
         }
     }
 
@@ -341,12 +414,6 @@ impl Episode {
     fn params(&self, request: &ChatRequest) -> SamplingParams {
         let (own, wanted) = (&self.spec.params, request.params());
         let room = self.model.max_tokens - request.prompt().len();
-        if wanted.temperature != own.temperature || wanted.top_p != own.top_p {
-            tracing::debug!(
-                "a client's temperature or top_p is ignored: the run's sampling \
-                parameters apply"
-            );
-        }
         SamplingParams {
             form: self.grammar(wanted).to_owned(),
             max_tokens: wanted.max_tokens.min(own.max_tokens).min(room as u32),
@@ -403,6 +470,12 @@ impl Episode {
             let reason = "the program never called the model; point its client at base_url or \
                  OPENAI_BASE_URL";
             answer.verdict = RewardScore::Unscored(reason.to_owned());
+        }
+        if let Some(other) = &state.impersonated {
+            answer.verdict = RewardScore::Unscored(format!(
+                "the program requested both {other:?} and {POLICY:?}, and the policy answered both. {}",
+                model_names::remedy(other)
+            ));
         }
         let reason = match &answer.verdict {
             RewardScore::Unscored(reason) => Some(reason),

@@ -6,10 +6,15 @@
 //!    training run samples the calls on its rollout workers, and `tina play` uses a local engine.
 //! 3. The episode ends when the program returns its reward. `conversation` merges all of the
 //!    model's turns into one completion.
+//!
+//! `variables` points a program's API clients at the policy, and `model_names` recognizes requests
+//! that are meant for another model.
 
 mod conversation;
 mod episode;
+mod model_names;
 mod server;
+mod variables;
 
 use std::{
     path::PathBuf,
@@ -35,11 +40,9 @@ pub(crate) use self::conversation::append_response;
 pub use self::episode::{EpisodeSpec, ModelCall};
 use self::{
     episode::{Episode, EpisodeModel},
+    model_names::POLICY,
     server::{Server, Session},
 };
-
-const MODEL: &str = "tina";
-const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";
 
 #[derive(Debug, thiserror::Error)]
 pub enum EnvironmentError {
@@ -69,44 +72,6 @@ pub struct FinishedEpisode {
     pub worker: Arc<str>,
 }
 
-/// Returns the environment variables that point a program's API client at the model.
-fn variables(server: &Server) -> Vec<(&'static str, String)> {
-    let url = server.url("process-{process}");
-    let [upper, lower] = ["NO_PROXY", "no_proxy"].map(|name| std::env::var(name).ok());
-    let direct = |own: &Option<String>, other: &Option<String>| {
-        without_proxy(own.as_ref().or(other.as_ref()).map_or("", String::as_str))
-    };
-    let mut variables = vec![
-        ("OPENAI_BASE_URL", url.clone()),
-        // LangChain checks `OPENAI_API_BASE` first.
-        ("OPENAI_API_BASE", url.clone()),
-        ("OPENAI_API_KEY", server.key.clone()),
-        ("TINA_MODEL", MODEL.to_owned()),
-        ("NO_PROXY", direct(&upper, &lower)),
-        ("no_proxy", direct(&lower, &upper)),
-    ];
-    // Keep the user's own Anthropic key, because the program may call another model, such as an LLM
-    // judge.
-    if std::env::var_os(ANTHROPIC_KEY).is_none() {
-        variables.push((ANTHROPIC_KEY, server.key.clone()));
-        variables.push(("ANTHROPIC_BASE_URL", url));
-    }
-    variables
-}
-
-/// Adds the loopback addresses to a `NO_PROXY` list, so that clients don't send model calls to a
-/// proxy.
-fn without_proxy(hosts: &str) -> String {
-    const LOOPBACK: &str = "127.0.0.1,localhost";
-    match hosts.trim() {
-        "" => LOOPBACK.to_owned(),
-        // `*` already matches all hosts, and HTTP clients only recognize `*` when it is the whole
-        // value of `NO_PROXY`.
-        "*" => "*".to_owned(),
-        hosts => format!("{hosts},{LOOPBACK}"),
-    }
-}
-
 impl Environment {
     /// Starts the environment's processes and a local server for them. Their model calls are sent
     /// to `calls`.
@@ -128,7 +93,7 @@ impl Environment {
             timeout: seconds(config.timeout_s),
             start_timeout: seconds(config.start_timeout_s),
             log,
-            variables: variables(&server),
+            variables: variables::for_program(&server.url("process-{process}"), &server.key),
         });
 
         Ok(Self {
@@ -139,6 +104,7 @@ impl Environment {
                 calls,
                 max_calls: config.max_calls,
                 max_tokens,
+                names: config.model_names.clone(),
             }),
         })
     }
@@ -172,7 +138,7 @@ impl Environment {
             let begun = server.open(episode, &format!("process-{process}"));
             let request = json!({
                 "task": spec.task, "seed": spec.seed, "sample": spec.sample_index,
-                "base_url": begun.url, "api_key": server.key, "model": MODEL,
+                "base_url": begun.url, "api_key": server.key, "model": POLICY,
                 "evaluation": spec.evaluation,
             });
             *own.lock().unwrap_or_else(PoisonError::into_inner) = Some(begun);
@@ -186,19 +152,5 @@ impl Environment {
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
         let played = session.take().map(|session| session.episode.end(answer));
         played.ok_or(EnvironmentError::NotStarted)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn this_machine_is_added_to_the_hosts_without_a_proxy() {
-        for (before, after) in [
-            ("", "127.0.0.1,localhost"),
-            ("a.example,.b", "a.example,.b,127.0.0.1,localhost"),
-            ("*", "*"),
-        ] {
-            assert_eq!(super::without_proxy(before), after);
-        }
     }
 }

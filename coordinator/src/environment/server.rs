@@ -28,8 +28,8 @@ use tina_serve::{ApiError, ChatApi, write_as_anthropic};
 use tokio::task::JoinHandle;
 
 use super::{
-    MODEL,
     episode::{Episode, over},
+    model_names::POLICY,
 };
 
 /// The maximum request size in bytes. It is large because agent conversations are long.
@@ -160,7 +160,7 @@ async fn missing(method: Method, uri: Uri) -> Refusal {
 }
 
 async fn models() -> Response {
-    json_response(&json!({"object": "list", "data": [model_object(MODEL)]}))
+    json_response(&json!({"object": "list", "data": [model_object(POLICY)]}))
 }
 
 async fn model(Path((_, model)): Path<(String, String)>) -> Response {

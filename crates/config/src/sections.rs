@@ -442,6 +442,11 @@ section! {
         #[unit = "tokens"]
         #[range = 2..=MAX_TOKENS]
         max_tokens: u32 = 2048;
+        /// Model names that mean the policy in the program's requests, besides `tina`. Requests for
+        /// other models are refused. If it is empty, any name means the policy, except in an episode
+        /// that also requests `tina`.
+        #[change = Resume]
+        model_names: Vec<String> = Vec::new();
     }
 }
 

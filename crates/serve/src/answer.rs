@@ -193,11 +193,6 @@ fn add_logprobs(
     };
     let tokens = echoed.iter().chain(&choice.tokens).copied();
     let places: Vec<(u32, &PositionLogProbs)> = tokens.zip(unknown.iter().chain(ranked)).collect();
-    let write = if plan.chat {
-        logprobs::for_chat
-    } else {
-        logprobs::for_text
-    };
-    choice.logprobs = write(tokenizer, &places)?;
+    choice.logprobs = logprobs::write(plan, tokenizer, &places)?;
     Ok(())
 }

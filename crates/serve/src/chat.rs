@@ -11,7 +11,7 @@ use crate::{
     choice::Choice,
     logprobs,
     reply::{CompletionWriter, Reply, ResponseWriter},
-    request::{self, GenerationRequest},
+    request::{self, Fields, GenerationRequest},
 };
 
 /// Validates a request to `api`, and returns what to generate and the writer for the response.
@@ -24,6 +24,30 @@ pub(crate) fn plan(
     let plan = plan.map_err(|error| api.error(error))?;
     let writer = api.writer(request, &plan, &served.format.text.tokenizer)?;
     Ok((plan, writer))
+}
+
+/// Rejects what an environment can't have. `tina serve` supports these requests, or advises an
+/// endpoint that an environment lacks.
+fn check_for_environment(fields: Fields<'_>, format: &ChatFormat) -> Result<(), ApiError> {
+    if format.text.chat.is_none() {
+        let problem = "an environment needs a chat template; remove data.chat = false, or set \
+                       data.chat_template";
+        return Err(ApiError::field("messages", problem));
+    }
+    if fields.flag("continue_final_message")? {
+        let problem = "is not supported in an environment; leave it out, and send what the model \
+                       should read next as a user or tool message";
+        return Err(ApiError::field("continue_final_message", problem));
+    }
+    if fields.get::<u32>("n")?.is_some_and(|count| count != 1) {
+        let problem = "must be 1 in an environment; send one request for each response";
+        return Err(ApiError::field("n", problem));
+    }
+    if fields.get::<u32>("top_logprobs")? > Some(0) {
+        let problem = "must be 0 in an environment, which has only the sampled tokens' log-probs";
+        return Err(ApiError::field("top_logprobs", problem));
+    }
+    Ok(())
 }
 
 /// A validated request to `/v1/chat/completions`.
@@ -51,12 +75,10 @@ impl ChatRequest {
         format: &ChatFormat,
         encode: impl FnOnce(&str) -> Result<Vec<u32>, ApiError>,
     ) -> Result<Self, ApiError> {
+        let fields = Fields(body);
+        check_for_environment(fields, format)?;
         let plan = request::chat_with(body, format, None, encode)?;
-        if plan.count != 1 {
-            let message = "must be 1 in an environment";
-            return Err(ApiError::field("n", message));
-        }
-        let model = request::Fields(body).get("model")?.unwrap_or_default();
+        let model = fields.get("model")?.unwrap_or_default();
         let writer = Box::new(CompletionWriter);
         Ok(Self {
             model,
@@ -109,7 +131,7 @@ impl ChatRequest {
             };
             let ranked: Vec<PositionLogProbs> = completion.logprobs.iter().map(place).collect();
             let places: Vec<_> = completion.tokens.iter().copied().zip(&ranked).collect();
-            choice.logprobs = logprobs::for_chat(tokenizer, &places)?;
+            choice.logprobs = logprobs::write(&self.plan, tokenizer, &places)?;
         }
         let call_ids = choice.calls(&reply).into_iter().map(|(id, _)| id).collect();
         let (content_type, body) = if self.plan.stream {

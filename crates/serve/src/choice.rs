@@ -56,6 +56,8 @@ pub(crate) struct Choice {
     /// Whether the request has tools. If so, the special tokens that delimit tool calls are kept in
     /// the text.
     has_tools: bool,
+    /// If the request keeps special tokens, these are the only ones that the text omits.
+    omitted_specials: Option<Vec<u32>>,
     pub(crate) text: String,
     /// The offset in `text` at which the completion starts, after any echoed prompt.
     begin: usize,
@@ -96,6 +98,7 @@ impl Choice {
             reasoning: String::new(),
             sent_reasoning: false,
             has_tools,
+            omitted_specials: plan.omitted_specials(tokenizer),
             begin: echo.len(),
             text: echo,
             sent_bytes: 0,
@@ -119,9 +122,14 @@ impl Choice {
             reasoning: true,
             tool_calls: self.has_tools,
         };
-        let text = self
-            .stream
-            .push(tokenizer, &kept.filter(tokens, tokenizer), false)?;
+        let shown = match &self.omitted_specials {
+            Some(omitted) => {
+                let tokens = tokens.iter().filter(|id| !omitted.contains(id));
+                tokens.copied().collect()
+            }
+            None => kept.filter(tokens, tokenizer),
+        };
+        let text = self.stream.push(tokenizer, &shown, false)?;
         self.push_text(&text);
         Ok(())
     }
@@ -166,7 +174,8 @@ impl Choice {
             FinishReason::Length => "length",
             _ => "stop",
         };
-        let cut = stop.map(|(at, _)| self.begin + at);
+        let kept_len = |stop: &str| if reply.plan.keeps_stop { stop.len() } else { 0 };
+        let cut = stop.map(|(at, stop)| self.begin + at + kept_len(stop));
         let stop = stop.map(|(_, stop)| stop.clone());
         self.text.truncate(cut.unwrap_or(self.text.len()));
         if self.has_tools
@@ -174,6 +183,9 @@ impl Choice {
         {
             self.text.truncate(found.text_len);
             self.calls = found.calls;
+            if reply.plan.single_call {
+                self.calls.truncate(1);
+            }
             finish = "tool_calls";
         }
         self.end = Some(Ending {

@@ -23,9 +23,6 @@ pub(crate) fn plan(
     let prompt = fields.get("token_ids")?.unwrap_or_default();
     let params: Map<String, Value> = fields.get("sampling_params")?.unwrap_or_default();
     let params = Fields(&params);
-    params.refuse("min_tokens", |value| value == 0)?;
-    params.refuse("ignore_eos", |value| value == false)?;
-    params.refuse("prompt_logprobs", |_| false)?;
     let max_tokens = params.get("max_tokens")?.unwrap_or(u32::MAX);
     if max_tokens == 0 {
         return Err(ApiError::field("max_tokens", "must be 1 or more"));

@@ -2,7 +2,7 @@
 //! and a run's LoRA adapters.
 //!
 //! The modules, starting with those that do no I/O:
-//! - [`ApiError`] is an error in OpenAI's format.
+//! - [`ApiError`] is an error in OpenAI's format, and [`warn_once`] reports what a request doesn't get.
 //! - `request` validates a request into a `request::GenerationRequest`, and `messages` applies
 //!   the chat template.
 //! - `grammar` builds the grammar for constrained decoding.
@@ -40,6 +40,7 @@ mod server;
 #[cfg(test)]
 mod testing;
 mod translation;
+mod warnings;
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -59,6 +60,7 @@ pub use followed_run::FollowedRun;
 pub use on_demand::lazy_model_router;
 pub use server::{serve, write_as_anthropic};
 pub use translation::ChatApi;
+pub use warnings::warn_once;
 
 /// How a conversation becomes a prompt, and the defaults for requests.
 #[derive(Debug)]

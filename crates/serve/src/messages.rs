@@ -36,6 +36,12 @@ pub(crate) fn renderer<'a>(
         return Err(ApiError::field("continue_final_message", problem));
     }
     let mut arguments: Map<String, Value> = fields.get("chat_template_kwargs")?.unwrap_or_default();
+    // As in vLLM, these fields are variables of the template, which decides what they mean.
+    for name in ["reasoning_effort", "documents", "enable_thinking"] {
+        if let Some(value) = fields.value(name) {
+            arguments.entry(name).or_insert_with(|| value.clone());
+        }
+    }
     if fields
         .value("reasoning_effort")
         .is_some_and(|effort| effort == "none")

@@ -4,11 +4,13 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tina_config::{MAX_STOP_BYTES, MAX_STOPS};
 use tina_grammar::Grammar;
-use tina_model::Distribution;
+use tina_model::{Distribution, Tokenizer};
 use tina_proto::v1::SamplingParams;
 use tina_reply::{ReasoningMode, ReplyStart, prefilled_tags};
 
 use crate::{ApiError, ChatFormat, ServedModel, UserPromptTemplate, grammar, messages};
+
+mod unsupported;
 
 /// The maximum `n`, the number of completions per prompt.
 const MAX_COUNT: u32 = 8;
@@ -16,9 +18,6 @@ const MAX_COUNT: u32 = 8;
 const MAX_PROMPTS: usize = 128;
 /// The default `max_tokens` of `/v1/completions`, as in OpenAI's API.
 const COMPLETION_TOKENS: u32 = 16;
-
-/// The names that other servers use for the repetition penalty.
-const PENALTIES: [&str; 2] = ["repetition_penalty", "repeat_penalty"];
 
 /// A validated and tokenized request.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -41,8 +40,14 @@ pub(crate) struct GenerationRequest {
     /// context length. If `max_tokens` is 0, nothing is sampled.
     pub(crate) params: SamplingParams,
     pub(crate) seed: Option<u64>,
-    /// The request's stop strings, which are excluded from the output. `params` also contains them.
+    /// The request's stop strings. `params` also contains them.
     pub(crate) stop: Vec<String>,
+    /// Whether the output ends with the stop string, instead of before it.
+    pub(crate) keeps_stop: bool,
+    /// Whether the output includes special tokens (`skip_special_tokens: false`).
+    pub(crate) keeps_specials: bool,
+    /// Whether only the first tool call is returned (`parallel_tool_calls: false`).
+    pub(crate) single_call: bool,
     /// The number of top log-probs to return per position, or `None` if the response includes no
     /// log-probs.
     pub(crate) top_logprobs: Option<usize>,
@@ -52,6 +57,8 @@ pub(crate) struct GenerationRequest {
     /// Whether a stream ends with a usage chunk.
     pub(crate) usage: bool,
     pub(crate) token_ids: bool,
+    /// Whether log-probs name a token as `token_id:17`, instead of by its text.
+    pub(crate) logprobs_by_id: bool,
     /// The tool definitions that the model may call.
     pub(crate) tools: Vec<Value>,
 }
@@ -65,6 +72,20 @@ impl GenerationRequest {
     /// Returns whether decoding is constrained by a grammar.
     pub(crate) fn has_grammar(&self) -> bool {
         !self.params.form.is_empty()
+    }
+
+    /// Returns the special tokens that the output omits, if the request keeps the others. As in
+    /// vLLM, the token that ends a completion is treated like a stop string.
+    pub(crate) fn omitted_specials(&self, tokenizer: &Tokenizer) -> Option<Vec<u32>> {
+        if !self.keeps_specials {
+            return None;
+        }
+        if self.keeps_stop {
+            return Some(Vec::new());
+        }
+        let mut omitted = self.params.stop_token_ids.clone();
+        omitted.retain(|id| tokenizer.special_text(*id).is_some());
+        Some(omitted)
     }
 }
 
@@ -159,7 +180,7 @@ pub(crate) fn chat_with(
     }
     let fields = Fields(body);
     fields.refuse("echo", |value| value == false)?;
-    fields.refuse("functions", |value| value == &Value::Array(Vec::new()))?;
+    fields.refuse("add_special_tokens", |value| value == false)?;
     let (choice, allowed) = tool_choice(fields);
     let mut offered = match (choice, fields.get("tools")?) {
         (Some(choice), _) if choice == "none" => Vec::new(),
@@ -191,6 +212,7 @@ pub(crate) fn chat_with(
         chat: true,
         reasoning: format.reasoning,
         top_logprobs: ranked,
+        single_call: fields.get("parallel_tool_calls")? == Some(false),
         ..GenerationRequest::default()
     };
     let prompts = ("messages", vec![prompt]);
@@ -248,10 +270,6 @@ pub(crate) fn completion(
 ) -> Result<GenerationRequest, ApiError> {
     let format = &served.format;
     let fields = Fields(body);
-    fields.refuse("suffix", |value| value == "")?;
-    fields.refuse("best_of", |value| {
-        Some(value) == body.get("n") || value == 1
-    })?;
     let echo = fields.flag("echo")?;
     let max_tokens = token_limit(fields, "max_tokens")?.unwrap_or(COMPLETION_TOKENS);
     if max_tokens == 0 && !echo {
@@ -292,8 +310,7 @@ fn prompts(fields: Fields<'_>, format: &ChatFormat) -> Result<Vec<Vec<u32>>, Api
     };
     let encode = |text: &String| {
         check_length("prompt", text, format)?;
-        let tokens = format.text.tokenizer.encode_document(text);
-        tokens.map_err(|error| ApiError::field("prompt", error))
+        encode_prompt(text, fields, format)
     };
     match prompt {
         PromptField::Text(text) => Ok(vec![encode(&text)?]),
@@ -304,6 +321,20 @@ fn prompts(fields: Fields<'_>, format: &ChatFormat) -> Result<Vec<Vec<u32>>, Api
         PromptField::Texts(texts) => Err(too_many(texts.len())),
         PromptField::ManyTokens(many) => Ok(many),
     }
+}
+
+fn encode_prompt(
+    text: &str,
+    fields: Fields<'_>,
+    format: &ChatFormat,
+) -> Result<Vec<u32>, ApiError> {
+    let tokenizer = &format.text.tokenizer;
+    let tokens = if fields.get("add_special_tokens")?.unwrap_or(true) {
+        tokenizer.encode_document(text)
+    } else {
+        tokenizer.encode(text)
+    };
+    tokens.map_err(|error| ApiError::field("prompt", error))
 }
 
 fn too_many(prompts: usize) -> ApiError {
@@ -322,15 +353,7 @@ pub(crate) fn common(
     (param, prompts): (&str, Vec<Vec<u32>>),
     max_tokens: u32,
 ) -> Result<GenerationRequest, ApiError> {
-    for name in ["frequency_penalty", "presence_penalty"] {
-        fields.refuse(name, |value| value.as_f64() == Some(0.0))?;
-    }
-    for name in PENALTIES {
-        fields.refuse(name, |value| value.as_f64() == Some(1.0))?;
-    }
-    fields.refuse("logit_bias", |value| {
-        value.as_object().is_some_and(Map::is_empty)
-    })?;
+    unsupported::check(fields)?;
     check_prompts(param, &prompts, format)?;
     plan.prompts = prompts;
     plan.context_tokens = format.text.config.max_positions;
@@ -345,6 +368,10 @@ pub(crate) fn common(
         plan.usage = Fields(&options).flag("include_usage")?;
     }
     plan.token_ids = fields.flag("return_token_ids")?;
+    plan.logprobs_by_id = fields.flag("return_tokens_as_token_ids")?;
+    plan.keeps_specials = fields.get("skip_special_tokens")? == Some(false);
+    // The second name is SGLang's.
+    plan.keeps_stop = fields.flag("include_stop_str_in_output")? || fields.flag("no_stop_trim")?;
     plan.stop = stops(fields)?;
     plan.params = params(fields, format, &plan.stop)?;
     plan.params.max_tokens = max_tokens;
@@ -473,15 +500,7 @@ pub(crate) fn tokenize(body: &Map<String, Value>, served: &ServedModel) -> Resul
             let tools: Vec<Value> = fields.get("tools")?.unwrap_or_default();
             messages::prompt(fields, &tools, format)?
         }
-        Some(text) => {
-            let tokenizer = &format.text.tokenizer;
-            let tokens = if fields.get("add_special_tokens")?.unwrap_or(true) {
-                tokenizer.encode_document(&text)
-            } else {
-                tokenizer.encode(&text)
-            };
-            tokens.map_err(|error| ApiError::field("prompt", error))?
-        }
+        Some(text) => encode_prompt(&text, fields, format)?,
     };
     let context = format.text.config.max_positions;
     Ok(json!({"count": tokens.len(), "max_model_len": context, "tokens": tokens}))

@@ -116,6 +116,43 @@ fn an_answer_ends_before_the_stop_text_and_streams_never_tell_it() {
 }
 
 #[test]
+fn a_request_can_keep_the_stop_string_and_special_tokens() {
+    let text = "<|im_start|><search>tides</search> I guess";
+    for (stop, keeps_stop, keeps_specials, expected) in [
+        ("</search>", true, false, "<search>tides</search>"),
+        ("</search>", false, true, "<|im_start|><search>tides"),
+        ("never", false, true, text),
+        ("never", true, true, &format!("{text}<|im_end|>")),
+    ] {
+        let mut plan = GenerationRequest {
+            stop: vec![stop.to_owned()],
+            keeps_stop,
+            keeps_specials,
+            ..GenerationRequest::default()
+        };
+        plan.params.stop_token_ids = vec![END];
+        let (whole, chunks) = written(&reply(plan), text, FinishReason::Stop);
+        assert_eq!(whole["choices"][0]["message"]["content"], expected);
+        assert_eq!(joined(&chunks), expected);
+    }
+}
+
+#[test]
+fn without_parallel_tool_calls_only_the_first_call_is_returned() {
+    let call = "<tool_call>\n{\"name\": \"add\", \"arguments\": {}}\n</tool_call>";
+    for (single_call, count) in [(false, 2), (true, 1)] {
+        let plan = GenerationRequest {
+            tools: vec![json!({"type": "function", "function": {"name": "add"}})],
+            single_call,
+            ..GenerationRequest::default()
+        };
+        let (whole, _) = written(&reply(plan), &call.repeat(2), FinishReason::Stop);
+        let calls = whole["choices"][0]["message"]["tool_calls"].as_array();
+        assert_eq!(calls.map(Vec::len), Some(count));
+    }
+}
+
+#[test]
 fn tool_calls_are_returned_as_calls_and_removed_from_the_content() {
     let plan = GenerationRequest {
         tools: vec![json!({"type": "function", "function": {"name": "add"}})],

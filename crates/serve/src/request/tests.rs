@@ -212,6 +212,18 @@ fn unsupported_parameters_are_rejected_by_name() {
         ("guided_json", json!({"if": {}}), "if"),
         ("grammar", json!("root ::= \"a\""), "not supported"),
         ("logit_bias", json!({"5": 1}), "not supported"),
+        ("min_tokens", json!(5), "not supported"),
+        ("ignore_eos", json!(true), "not supported"),
+        ("bad_words", json!(["sorry"]), "not supported"),
+        ("allowed_token_ids", json!([5]), "not supported"),
+        ("chat_template", json!("{{ messages }}"), "not supported"),
+        ("add_special_tokens", json!(true), "not supported"),
+        ("truncate_prompt_tokens", json!(-1), "not supported"),
+        ("thinking_token_budget", json!(100), "not supported"),
+        ("prompt_logprobs", json!(0), "not supported"),
+        ("best_of", json!(4), "not supported"),
+        ("modalities", json!(["text", "audio"]), "not supported"),
+        ("web_search_options", json!({}), "not supported"),
         ("tool_choice", json!("required"), "no such function"),
         ("tools", json!([{"type": "web_search"}]), "function"),
         ("continue_final_message", json!(true), "/v1/completions"),
@@ -246,6 +258,33 @@ fn unsupported_parameters_are_rejected_by_name() {
     }
     // Unsupported fields are accepted if their values have no effect.
     let nothing = json!({"messages": user, "frequency_penalty": 0, "logit_bias": {}, "n": 1,
-        "response_format": {"type": "text"}, "tool_choice": "auto", "stop": null, "logprobs": false});
+        "response_format": {"type": "text"}, "tool_choice": "auto", "stop": null, "logprobs": false,
+        "repetition_penalty": 1.0, "min_tokens": 0, "bad_words": [], "modalities": ["text"]});
     assert!(planned(&served, &nothing).is_ok());
+}
+
+#[test]
+fn only_fields_that_nothing_accounts_for_are_unknown() {
+    let body = json!({"messages": [], "user": "me", "min_tokens": 0, "top_a": 0.2, "tfs_z": null});
+    let fields = Fields(body.as_object().unwrap());
+    assert_eq!(unsupported::unknown(fields), ["top_a"]);
+}
+
+#[test]
+fn fields_that_shape_the_output_reach_the_plan() {
+    let served = served();
+    let shape = |mut body: Value| {
+        body["messages"] = json!([{"role": "user", "content": "hi"}]);
+        let plan = planned(&served, &body).unwrap();
+        [
+            plan.keeps_stop,
+            plan.keeps_specials,
+            plan.single_call,
+            plan.logprobs_by_id,
+        ]
+    };
+    assert_eq!(shape(json!({})), [false; 4]);
+    let all = json!({"include_stop_str_in_output": true, "skip_special_tokens": false,
+        "parallel_tool_calls": false, "return_tokens_as_token_ids": true});
+    assert_eq!(shape(all), [true; 4]);
 }

@@ -72,6 +72,8 @@ pub(super) fn to_chat(request: &Map<String, Value>) -> Result<Map<String, Value>
         .map(|reasoning| &reasoning["effort"]);
     if effort.is_some_and(|effort| effort == "none") {
         set_thinking(&mut chat, false);
+    } else if let Some(effort) = effort.filter(|effort| !effort.is_null()) {
+        chat.insert("reasoning_effort".to_owned(), effort.clone());
     }
     Ok(chat)
 }
