@@ -14,6 +14,7 @@ use serde_json::Value;
 use tina_base::digest::sha256;
 use tina_data::{Dataset, PromptRenderer, legacy};
 use tina_model::ModelSource;
+use tina_run::open::{Overrides, Run};
 
 use crate::fixtures::{Bench, tina};
 
@@ -479,4 +480,37 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
     assert!(today != earlier && has_context);
     assert_eq!(again(Some(&earlier)), (earlier.clone(), false));
     assert_eq!(again(Some(&today)), (today.clone(), true));
+}
+
+/// The model of this run has a template with CR LF, a `tool_use` template, and special tokens that its
+/// release didn't read.
+#[test]
+fn a_run_keeps_the_template_dialect_that_it_began_with() {
+    let stored = Stored::of("legacy-templates");
+    let path = |name: &str| stored.0.path().join(name);
+    let assert_prompts = |run: &str, flags: &[&str], start: &str| {
+        let name = format!("run.name={run}");
+        stored.run(&[&["up", "run.toml", "--set", &name], flags].concat());
+        let journal = rusqlite::Connection::open(path(&format!("runs/{run}/run.db"))).unwrap();
+        let last = "SELECT text FROM prompts WHERE purpose = 'train' ORDER BY step DESC";
+        let text: String = journal.query_row(last, [], |row| row.get(0)).unwrap();
+        assert!(text.starts_with(start), "{flags:?}: {text:?}");
+    };
+
+    let legacy = "0.000011\r\nsay ";
+    assert_prompts("fork", &["--from=ended@1", "--set=run.steps=2"], legacy);
+    assert_prompts("ended", &["--resume", "--set=run.steps=2"], legacy);
+    // Without this file, the prompts are rendered again, as those of an environment always are.
+    fs::remove_file(path("runs/fork/prepared-examples.jsonl.gz")).unwrap();
+    assert_prompts("fork", &["--resume", "--set=run.steps=3"], legacy);
+
+    let run = Run::open(&path("runs/fork"), Overrides::default()).unwrap();
+    let mut model = run.open_text(&|_| {}).unwrap();
+    run.install_chat_template(&mut model).unwrap();
+    let served = model.chat.unwrap().render(&[], true).unwrap();
+    assert_eq!(served, "0.00001\r\n<|im_start|>");
+
+    let today = "Tools: <|im_start|><unk>1e-051\nsay ";
+    assert_prompts("new", &["--set=run.steps=1"], today);
+    assert_prompts("new", &["--resume", "--set=run.steps=2"], today);
 }

@@ -272,6 +272,7 @@ mod tests {
             config: ModelConfig::from_hf_json(&config.to_string()).unwrap(),
             tokenizer: Tokenizer::from_json(tokenizer.to_string().as_bytes()).unwrap(),
             chat: None,
+            dialect: tina_model::TemplateDialect::Transformers,
             special_tokens: Vec::new(),
             stop_token_ids: Vec::new(),
         }

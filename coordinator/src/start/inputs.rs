@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tina_base::digest::Digest;
 use tina_config::RunConfig;
 use tina_data::{Dataset, EarlierExamples, PromptRenderer};
-use tina_model::{Dtype, ModelSource, TextModel};
+use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel};
 use tina_results::summary::{comparable, is_from_earlier_release};
 use tina_run::{
     folder::{ADAPTERS, EXAMPLES_FILE},
@@ -121,6 +121,13 @@ impl EarlierStart {
         })
     }
 
+    fn template_dialect(&self) -> TemplateDialect {
+        match self.dataset_digest {
+            Some(_) => Origin::template_dialect(self.origin.as_ref()),
+            None => TemplateDialect::Transformers,
+        }
+    }
+
     fn hub_commits(&self, config: &RunConfig) -> Result<HubCommits, CoordinatorError> {
         match (&self.origin, &self.dataset_digest) {
             (Some(origin), _) => {
@@ -197,7 +204,8 @@ impl Inputs {
         commits.apply(&mut config);
         earlier.check_new_commit(&config)?;
         let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
-        let mut text = tina_model::open_text(&source).map_err(model_error(&config))?;
+        let mut text = tina_model::open_text_in_dialect(&source, earlier.template_dialect())
+            .map_err(model_error(&config))?;
         teacher::check(&config, &text)?;
         let base_model = text.clone();
         let renderer = PromptRenderer::new(&config, &mut text)?;

@@ -34,6 +34,7 @@ fn model() -> TextModel {
         config: ModelConfig::from_hf_json(&config.to_string()).expect("a config"),
         tokenizer: Tokenizer::from_json(tokenizer.to_string().as_bytes()).expect("a tokenizer"),
         chat: Some(ChatTemplate::new(chat, &[]).expect("a template")),
+        dialect: tina_model_files::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: Vec::new(),
     }

@@ -45,6 +45,7 @@ fn model() -> TextModel {
         config: ModelConfig::from_hf_json(&config.to_string()).unwrap(),
         tokenizer: Tokenizer::from_json(tokenizer.to_string().as_bytes()).unwrap(),
         chat: None,
+        dialect: tina_model_files::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: vec![END],
     }

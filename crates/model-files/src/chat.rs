@@ -10,18 +10,35 @@ use minijinja::syntax::SyntaxConfig;
 use minijinja::value::Value;
 use minijinja::{Environment, Error, ErrorKind, context};
 use regex::Regex;
+use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use crate::error::{ModelError, Result};
 
 mod json;
 mod message;
+pub(crate) mod named;
+mod python;
 
 pub use message::{ChatMessage, ChatRole, ChatToolCall};
+
+/// The rules by which a model's chat template and special tokens are read and rendered. A run records
+/// its dialect, and keeps it when it is resumed or forked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TemplateDialect {
+    /// Prompts equal those of `apply_chat_template`.
+    Transformers,
+    /// The rules of the releases that recorded no dialect. They keep carriage returns and null
+    /// fields, print values as minijinja does, and know neither `tool_use` templates nor all special
+    /// tokens.
+    Legacy,
+}
 
 #[derive(Clone, Debug)]
 pub struct ChatTemplate {
     text: String,
+    dialect: TemplateDialect,
     environment: Environment<'static>,
 }
 
@@ -38,6 +55,14 @@ impl ChatTemplate {
     /// # Errors
     /// When the template is not valid; the error names the line.
     pub fn new(template: &str, special_tokens: &[(String, String)]) -> Result<Self> {
+        Self::in_dialect(template, special_tokens, TemplateDialect::Transformers)
+    }
+
+    pub(crate) fn in_dialect(
+        template: &str,
+        special_tokens: &[(String, String)],
+        dialect: TemplateDialect,
+    ) -> Result<Self> {
         let mut environment = Environment::new();
         let syntax = SyntaxConfig::builder()
             .trim_blocks(true)
@@ -53,13 +78,23 @@ impl ChatTemplate {
                 Err(Error::new(ErrorKind::InvalidOperation, message))
             },
         );
-        environment.add_filter("tojson", json::dumps);
         // Python's None is not iterable.
         environment.add_test("iterable", |value: &Value| {
             !value.is_none() && value.try_iter().is_ok()
         });
+
+        let text = match dialect {
+            TemplateDialect::Transformers => {
+                python::install(&mut environment);
+                with_line_feeds(template)
+            }
+            TemplateDialect::Legacy => {
+                environment.add_filter("tojson", json::legacy_dumps);
+                template.to_owned()
+            }
+        };
         environment
-            .add_template_owned(NAME, without_generation_marks(template)?)
+            .add_template_owned(NAME, without_generation_marks(&text)?)
             .map_err(failed)?;
         // `transformers` always defines the template variables `tools` and `documents`.
         for name in ["tools", "documents"] {
@@ -72,8 +107,12 @@ impl ChatTemplate {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| since.as_secs());
-        let text = template.to_owned();
-        Ok(Self { text, environment }.at(now))
+        let template = Self {
+            text,
+            dialect,
+            environment,
+        };
+        Ok(template.at(now))
     }
 
     /// The source of the template.
@@ -140,7 +179,11 @@ impl ChatTemplate {
         arguments: &serde_json::Map<String, Json>,
         add_generation_prompt: bool,
     ) -> Result<String> {
-        let messages: Vec<Value> = messages.iter().map(from_json).collect();
+        let messages = messages.iter();
+        let messages: Vec<Value> = match self.dialect {
+            TemplateDialect::Transformers => messages.map(normalized_message).collect(),
+            TemplateDialect::Legacy => messages.map(from_json).collect(),
+        };
         let arguments = arguments.iter();
         let arguments = arguments.map(|(name, value)| (name.as_str(), from_json(value)));
         let arguments = Value::from_pairs(arguments);
@@ -151,6 +194,35 @@ impl ChatTemplate {
         let template = self.environment.get_template(NAME).map_err(failed)?;
         template.render(values).map_err(failed)
     }
+}
+
+/// Jinja2 reads every line ending of a template as a line feed, also inside a string.
+pub(crate) fn with_line_feeds(template: &str) -> String {
+    template.replace("\r\n", "\n").replace('\r', "\n")
+}
+
+/// Converts a message as `transformers` does before rendering. Null fields are dropped, and the
+/// reasoning also gets the names `reasoning_content` and `thinking`.
+fn normalized_message(message: &Json) -> Value {
+    let Some(given) = message.as_object() else {
+        return from_json(message);
+    };
+    let reasoning = ["reasoning_content", "thinking", "reasoning"]
+        .iter()
+        .filter_map(|name| given.get(*name))
+        .find(|value| !value.is_null());
+
+    // A repeated name keeps its first position and its last value, as in a Python dict.
+    let mut fields = Vec::new();
+    fields.extend(reasoning.map(|text| ("thinking", text)));
+    fields.extend(given.iter().map(|(name, value)| (name.as_str(), value)));
+    fields.extend(reasoning.map(|text| ("reasoning_content", text)));
+    fields.retain(|(_, value)| !value.is_null());
+    Value::from_pairs(
+        fields
+            .into_iter()
+            .map(|(name, value)| (name, from_json(value))),
+    )
 }
 
 /// Replaces each `{% generation %}` block of a chat template with a block that has no effect.
@@ -345,6 +417,53 @@ mod tests {
             r#"{"name": "add"}hi{"a": 1, "b": [2.5]}b"#
         );
         assert!(chat.text().starts_with("{% for tool"));
+    }
+
+    fn legacy(text: &str) -> ChatTemplate {
+        ChatTemplate::in_dialect(text, &[], TemplateDialect::Legacy).unwrap()
+    }
+
+    #[test]
+    fn null_fields_are_dropped_and_reasoning_has_all_its_names() {
+        let text = "{{ messages[0] | tojson }}";
+        let cases = [
+            (
+                json!({"role": "assistant", "content": null, "tool_calls": [{"id": null}]}),
+                r#"{"role": "assistant", "tool_calls": [{"id": null}]}"#,
+            ),
+            (
+                json!({"reasoning_content": null, "reasoning": "a"}),
+                r#"{"thinking": "a", "reasoning": "a", "reasoning_content": "a"}"#,
+            ),
+            (
+                json!({"reasoning_content": "a", "thinking": "b"}),
+                r#"{"thinking": "b", "reasoning_content": "a"}"#,
+            ),
+        ];
+        for (message, expected) in cases {
+            let render = |chat: ChatTemplate| {
+                let messages = std::slice::from_ref(&message);
+                chat.render_json(messages, &serde_json::Map::new(), true)
+                    .unwrap()
+            };
+            assert_eq!(render(template(text)), expected);
+            assert_eq!(render(legacy(text)).parse::<Json>().unwrap(), message);
+        }
+    }
+
+    #[test]
+    fn line_endings_become_line_feeds_except_in_messages_and_escapes() {
+        let text = "a\r\nb\r{{ 'c\r\n\\r' }}{{ messages[0].content }}\r\n";
+        let messages = [ChatMessage::user("d\r\n")];
+        let render = |chat: ChatTemplate| chat.render(&messages, true).unwrap();
+        assert_eq!(render(template(text)), "a\nb\nc\n\rd\r\n");
+        assert_eq!(render(legacy(text)), "a\r\nb\rc\r\n\rd\r\n");
+    }
+
+    #[test]
+    fn the_legacy_dialect_prints_values_as_it_did() {
+        let text = "{{ 0.00001 }} {{ 'é' | tojson(ensure_ascii=true) }}";
+        assert_eq!(legacy(text).render(&[], true).unwrap(), "0.00001 \"é\"");
     }
 
     #[test]

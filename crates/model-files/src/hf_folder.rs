@@ -9,16 +9,18 @@ use crate::{
     SamplingDefaults,
     config::{ModelConfig, read_json},
     error::{ModelError, Result},
-    source::{ModelLocation, TextModel, read_text},
+    source::{
+        ModelLocation, TextModel, read_text,
+        tokenizer_files::{TEXT_TOKENS, TOKENIZER_CONFIG, special_tokens},
+    },
     stored_as::rounded,
     weights::Weights,
 };
 
+pub use crate::source::tokenizer_files::TEMPLATE;
+
 const CONFIG: &str = "config.json";
 const GENERATION_CONFIG: &str = "generation_config.json";
-const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
-/// The file from which `transformers` reads the chat template.
-pub const TEMPLATE: &str = "chat_template.jinja";
 
 /// Writes all files of a model. The tokenizer's files are copied if the model came from a folder.
 pub fn write(
@@ -37,6 +39,7 @@ pub fn write(
                     save(folder, name, &read_text(&source.join(name))?)?;
                 }
             }
+            add_special_tokens(folder, text)?;
             if shape != text.config {
                 new_config(&shape, text)?
             } else {
@@ -73,6 +76,25 @@ pub fn write(
         }
     }
     write_weights(folder, &shape, weights, dtype)
+}
+
+/// Adds the tokens that only `special_tokens_map.json` has to the folder's `tokenizer_config.json`.
+fn add_special_tokens(folder: &Path, text: &TextModel) -> Result<()> {
+    let written = special_tokens(folder, text.dialect)?;
+    let missing = text
+        .special_tokens
+        .iter()
+        .filter(|token| !written.contains(token));
+    let missing: Map<String, Value> = missing
+        .map(|(name, token)| (name.clone(), json!(token)))
+        .collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    let mut tokenizer = read_object(folder, TOKENIZER_CONFIG)?;
+    tokenizer.extend(missing);
+    save(folder, TOKENIZER_CONFIG, &pretty(&tokenizer.into()))
 }
 
 /// Replaces the sampling parameters in a folder's `generation_config.json`. Only its token ids stay.
@@ -153,7 +175,9 @@ fn torch_name(dtype: DType) -> &'static str {
 
 /// The ids of the special tokens, by their keys in `config.json`.
 fn special_token_ids(text: &TextModel) -> Map<String, Value> {
-    let named = text.special_tokens.iter().filter_map(|(name, token)| {
+    let tokens = text.special_tokens.iter();
+    let tokens = tokens.filter(|(name, _)| TEXT_TOKENS.contains(&name.as_str()));
+    let named = tokens.filter_map(|(name, token)| {
         let id = text.tokenizer.special(token)?;
         Some((format!("{name}_id"), json!(id)))
     });

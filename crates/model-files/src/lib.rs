@@ -29,14 +29,16 @@ mod workload;
 
 use tina_kernels as kernels;
 
-pub use chat::{ChatMessage, ChatRole, ChatTemplate, ChatToolCall};
+pub use chat::{ChatMessage, ChatRole, ChatTemplate, ChatToolCall, TemplateDialect};
 pub use config::ModelConfig;
 pub use dtype::Dtype;
 pub use error::{ModelError, Result};
 pub use lora::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig, LoraModule};
 pub use lora_targets::{LoraPart, LoraTarget};
 pub use sampling_defaults::SamplingDefaults;
-pub use source::{ModelSource, OpenedModel, TextModel, open, open_text};
+pub use source::{
+    ModelSource, OpenedModel, TextModel, open, open_in_dialect, open_text, open_text_in_dialect,
+};
 pub use stored_as::{ExportDtype, rounded};
 pub use tokenizer::{TextStream, Tokenizer, WordEncoder};
 pub use workload::{BatchSizes, GpuWorkload, MICRO_BATCH_TOKENS, TrainingSizes};

@@ -14,7 +14,7 @@ use tina_http_client::hub::{Downloaded, Repository, is_plain, repository_name};
 use tracing::info;
 
 use crate::{
-    chat::ChatTemplate,
+    chat::{ChatTemplate, TemplateDialect},
     config::{ModelConfig, TensorNames},
     error::{ModelError, Result},
     gguf,
@@ -26,12 +26,14 @@ mod digest;
 mod files;
 mod folder;
 mod hub;
+pub(crate) mod tokenizer_files;
 mod wheel;
 
 pub use digest::digest;
 pub(crate) use digest::to_hex;
 pub use files::{file_digest, model_files};
-pub use folder::{SavedTemplate, below as folder_below};
+pub use folder::below as folder_below;
+pub use tokenizer_files::SavedTemplate;
 
 /// Where a model comes from. The text form is the value of `model.source` in a config.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -122,6 +124,7 @@ pub struct TextModel {
     pub tokenizer: Tokenizer,
     /// The chat template, which base models don't have.
     pub chat: Option<ChatTemplate>,
+    pub dialect: TemplateDialect,
     /// The names that chat templates use for special tokens, such as `bos_token`, with their texts.
     pub special_tokens: Vec<(String, String)>,
     /// The ids of the tokens that end a completion, sorted.
@@ -153,11 +156,16 @@ impl fmt::Debug for OpenedModel {
 /// When the model can't be fetched, is damaged, or isn't supported. The error names the file,
 /// tensor or key, says what was expected, and what to do.
 pub fn open(source: &ModelSource) -> Result<OpenedModel> {
+    open_in_dialect(source, TemplateDialect::Transformers)
+}
+
+/// Like [`open`], for the model of a stored run.
+pub fn open_in_dialect(source: &ModelSource, dialect: TemplateDialect) -> Result<OpenedModel> {
     let fetched = fetch(source, DownloadScope::All)?;
     let started = Instant::now();
     let model = match &fetched.location {
-        ModelLocation::Folder(path) => folder::open(path),
-        ModelLocation::Gguf(path) => gguf::open(path),
+        ModelLocation::Folder(path) => folder::open(path, dialect),
+        ModelLocation::Gguf(path) => gguf::open(path, dialect),
     }?;
     fetched.accept(Downloaded::WholeModel);
 
@@ -173,10 +181,15 @@ pub fn open(source: &ModelSource) -> Result<OpenedModel> {
 
 /// Opens a model without its weights, which aren't fetched if they are separate files.
 pub fn open_text(source: &ModelSource) -> Result<TextModel> {
+    open_text_in_dialect(source, TemplateDialect::Transformers)
+}
+
+/// Like [`open_text`], for the model of a stored run.
+pub fn open_text_in_dialect(source: &ModelSource, dialect: TemplateDialect) -> Result<TextModel> {
     let fetched = fetch(source, DownloadScope::Text)?;
     let text = match &fetched.location {
-        ModelLocation::Folder(path) => folder::open_text(path)?.0,
-        ModelLocation::Gguf(path) => gguf::open_text(path)?,
+        ModelLocation::Folder(path) => folder::open_text(path, dialect)?.0,
+        ModelLocation::Gguf(path) => gguf::open_text(path, dialect)?,
     };
     fetched.accept(Downloaded::Part);
     Ok(text)
@@ -259,6 +272,11 @@ fn read_text_if_there(path: &Path) -> Result<Option<String>> {
 }
 
 impl TextModel {
+    /// Compiles a chat template with this model's special tokens, in its dialect.
+    pub fn compile_template(&self, template: &str) -> Result<ChatTemplate> {
+        ChatTemplate::in_dialect(template, &self.special_tokens, self.dialect)
+    }
+
     /// Checks that the tokenizer's ids fit the model's embedding. Also adds each token in `ends` to
     /// the stop tokens, if the vocabulary has it.
     pub fn complete<'a>(mut self, ends: impl IntoIterator<Item = &'a str>) -> Result<Self> {

@@ -84,15 +84,15 @@ pub use tina_kernels::{
 pub use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, BatchSizes, ChatMessage, ChatRole, ChatTemplate, ChatToolCall,
     Dtype, ExportDtype, GpuWorkload, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource,
-    OpenedModel, Result, SamplingDefaults, TextModel, TextStream, Tokenizer, TrainingSizes,
-    WordEncoder,
+    OpenedModel, Result, SamplingDefaults, TemplateDialect, TextModel, TextStream, Tokenizer,
+    TrainingSizes, WordEncoder,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,
     },
     gguf::quantize_blocks,
     hf_folder::TEMPLATE as CHAT_TEMPLATE,
-    open, open_text,
+    open, open_text, open_text_in_dialect,
     source::{SavedTemplate, file_digest, model_files},
     tensors::with_slices,
     weights::{

@@ -29,6 +29,7 @@ fn letters() -> TextModel {
         config: decoder().config().clone(),
         tokenizer: Tokenizer::from_json(tokenizer.to_string().as_bytes()).unwrap(),
         chat: None,
+        dialect: tina_model::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: vec![0],
     }

@@ -72,7 +72,7 @@ pub fn read_chat_template(path: &str, model: &TextModel) -> Result<ChatTemplate,
     let read = || -> Result<_, Box<dyn Error + Send + Sync>> {
         let mut text = String::new();
         File::open(path).and_then(utf8)?.read_to_string(&mut text)?;
-        Ok(ChatTemplate::new(&text, &model.special_tokens)?)
+        Ok(model.compile_template(&text)?)
     };
     read().map_err(|source| DataError::ChatTemplate {
         path: path.into(),
@@ -100,14 +100,14 @@ pub(crate) fn chat_template(
     // A model that Tina exported carries the prompt of its own run, which this config's replaces.
     let has_dataset = config.data.source.is_some() || !config.data.sources.is_empty();
     if has_dataset && let Some(own) = without_run_prompt(template.text()) {
-        let compiled = ChatTemplate::new(own, &model.special_tokens);
+        let compiled = model.compile_template(own);
         template =
             compiled.map_err(|error| DataError::source("model.source", error.to_string()))?;
     }
     if config.data.tool_signatures
         && let Some(text) = template_with_tools(&template, &model.tokenizer, Signatures)
     {
-        let compiled = ChatTemplate::new(&text, &model.special_tokens);
+        let compiled = model.compile_template(&text);
         let failed =
             |error: ModelError| DataError::source("data.tool_signatures", error.to_string());
         template = compiled.map_err(failed)?;
@@ -296,13 +296,17 @@ impl<'a> PromptRenderer<'a> {
     pub(crate) fn identity(&self) -> String {
         let TextModel {
             chat,
+            dialect,
             special_tokens,
             tokenizer,
             ..
         } = self.model;
         let chat = chat.as_ref().map(ChatTemplate::text);
         let tokenizer = tokenizer.to_json().unwrap_or_default();
-        format!("{chat:?}{special_tokens:?}{}{tokenizer}", self.context())
+        format!(
+            "{chat:?}{dialect:?}{special_tokens:?}{}{tokenizer}",
+            self.context()
+        )
     }
 }
 

@@ -70,7 +70,7 @@ impl ChatToolCall {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ChatMessage {
     pub role: ChatRole,
-    /// This may be `None` beside tool calls, which some chat templates distinguish from empty text.
+    /// This may be `None` in a message with tool calls. A chat template then finds no such key.
     pub content: Option<String>,
     /// An assistant's reasoning without its tags, unless it is written in `content`.
     pub reasoning: Option<String>,

@@ -12,7 +12,7 @@ use self::{
     weights::{GgufWeights, ROPE_FACTORS},
 };
 use crate::{
-    chat::ChatTemplate,
+    chat::{TemplateDialect, named::NamedTemplates},
     config::{
         Activation, Architecture, ModelConfig, Multipliers, QueryScaling, Recurrent, RopeScaling,
     },
@@ -48,11 +48,11 @@ const ENDS: [&str; 8] = [
     "</s>",
 ];
 
-pub fn open(path: &Path) -> Result<OpenedModel> {
+pub fn open(path: &Path, dialect: TemplateDialect) -> Result<OpenedModel> {
     let gguf = GgufFile::open(path)?;
     // Hashing the file takes about as long as building the tokenizer, so both run in parallel.
     let files = [gguf.file.clone()];
-    let (text, digest) = rayon::join(|| text(&gguf), || digest("", &files));
+    let (text, digest) = rayon::join(|| text(&gguf, dialect), || digest("", &files));
     let text = text?;
     let weights = GgufWeights::new(gguf, &text.config)?;
     check_tensors(&text.config, &weights.shapes(), path)?;
@@ -63,26 +63,33 @@ pub fn open(path: &Path) -> Result<OpenedModel> {
     })
 }
 
-pub fn open_text(path: &Path) -> Result<TextModel> {
-    text(&GgufFile::open(path)?)
+pub fn open_text(path: &Path, dialect: TemplateDialect) -> Result<TextModel> {
+    text(&GgufFile::open(path)?, dialect)
 }
 
-fn text(gguf: &GgufFile) -> Result<TextModel> {
+fn text(gguf: &GgufFile, dialect: TemplateDialect) -> Result<TextModel> {
     if let Some(parts @ 2..) = gguf.integer("split.count")? {
         return Err(gguf.bad(format!(
             "this GGUF file is one of {parts} parts: join them with llama.cpp's `llama-gguf-split --merge`"
         )));
     }
-    let special_tokens = special_tokens(gguf)?;
-    let template = gguf.string("tokenizer.chat_template")?;
-    let compile = |template| ChatTemplate::new(template, &special_tokens);
-    let text = TextModel {
+    let mut text = TextModel {
         config: config(gguf)?,
         tokenizer: tokenizer(gguf)?,
-        chat: template.map(compile).transpose()?,
-        special_tokens,
+        chat: None,
+        dialect,
+        special_tokens: special_tokens(gguf, dialect)?,
         stop_token_ids: stop_token_ids(gguf)?,
     };
+    let templates = NamedTemplates {
+        default: gguf.string("tokenizer.chat_template")?.map(str::to_owned),
+        tool_use: gguf
+            .string("tokenizer.chat_template.tool_use")?
+            .map(str::to_owned),
+    };
+    if let Some(template) = templates.join(dialect) {
+        text.chat = Some(text.compile_template(&template)?);
+    }
     text.complete(ENDS)
 }
 
@@ -390,14 +397,19 @@ fn tokenizer(gguf: &GgufFile) -> Result<Tokenizer> {
 }
 
 /// The names that chat templates use for special tokens, with their texts.
-fn special_tokens(gguf: &GgufFile) -> Result<Vec<(String, String)>> {
+fn special_tokens(gguf: &GgufFile, dialect: TemplateDialect) -> Result<Vec<(String, String)>> {
     let tokens = gguf.strings("tokenizer.ggml.tokens")?;
-    let names = [
+    let mut names = vec![
         ("bos_token", "bos"),
         ("eos_token", "eos"),
         ("unk_token", "unknown"),
         ("pad_token", "padding"),
     ];
+    if dialect == TemplateDialect::Transformers {
+        // The misspelling is part of the format.
+        names.extend([("sep_token", "seperator"), ("mask_token", "mask")]);
+    }
+
     let mut special = Vec::new();
     for (name, key) in names {
         if let Some(text) = gguf.token(key)?.and_then(|id| tokens.get(id as usize)) {
@@ -425,7 +437,9 @@ mod tests {
         let path = folder.path().join("model-00001-of-00002.gguf");
         let parts = [("split.count", &Value::U16(2))];
         write(&mut std::fs::File::create(&path).unwrap(), &parts, &[]).unwrap();
-        let error = open_text(&path).unwrap_err().to_string();
+        let error = open_text(&path, TemplateDialect::Transformers)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("one of 2 parts: join them"), "{error}");
     }
 }

@@ -53,6 +53,8 @@ pub(super) fn metadata(text: &TextModel) -> Result<Vec<(String, Value)>> {
     special("eot_token_id", turn.filter(|turn| Some(*turn) != eos));
     special("unknown_token_id", named("unk_token"));
     special("padding_token_id", named("pad_token"));
+    special("seperator_token_id", named("sep_token"));
+    special("mask_token_id", named("mask_token"));
     metadata.push(("add_bos_token", Value::Bool(first.is_some())));
     let with_prefix = |(key, value)| (format!("tokenizer.ggml.{key}"), value);
     Ok(metadata.into_iter().map(with_prefix).collect())

@@ -317,7 +317,8 @@ fn save(
         metadata.retain(|key, _| !key.starts_with(GGUF_PREFIX));
         metadata.extend(sampling.gguf_metadata());
     }
-    // Programs prefer a named template, such as `tool_use`, which would lack the run's prompt.
+    // Programs prefer a named template, such as `tool_use`, which would lack the run's prompt. The
+    // template of `text` includes that one.
     metadata.retain(|key, _| key == TEMPLATE || !key.starts_with(TEMPLATE));
     if let Some(chat) = &text.chat {
         metadata.insert(TEMPLATE.to_owned(), Value::String(chat.text().to_owned()));

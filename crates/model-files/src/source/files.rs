@@ -8,7 +8,10 @@ use std::{
 
 use ring::digest::{Context, SHA256};
 
-use super::{DownloadScope, ModelLocation, ModelSource, locate};
+use super::{
+    DownloadScope, ModelLocation, ModelSource, locate,
+    tokenizer_files::{SPECIAL_TOKENS_MAP, TEMPLATE, TOKENIZER_CONFIG},
+};
 use crate::{
     error::{ModelError, Result},
     weights::safetensors::shards,
@@ -16,17 +19,19 @@ use crate::{
 
 pub(super) const CONFIG: &str = "config.json";
 pub(super) const TOKENIZER: &str = "tokenizer.json";
-pub(super) const OPTIONAL_FILES: [&str; 3] = [
-    "tokenizer_config.json",
+pub(super) const OPTIONAL_FILES: [&str; 4] = [
+    TOKENIZER_CONFIG,
+    SPECIAL_TOKENS_MAP,
     "generation_config.json",
-    "chat_template.jinja",
+    TEMPLATE,
 ];
 /// The weights are either in this file, or in the shards that the index lists.
 pub(super) const SINGLE: &str = "model.safetensors";
 pub(super) const INDEX: &str = "model.safetensors.index.json";
 
 /// Returns the files that [`open`](super::open) reads, and fetches them first if necessary. Other
-/// files in the model's folder are left out.
+/// files in the model's folder are left out, and so is the `tool_use` template in its subfolder,
+/// because workers render no prompts.
 pub fn model_files(source: &ModelSource) -> Result<Vec<PathBuf>> {
     let folder = match locate(source, DownloadScope::All)? {
         ModelLocation::Gguf(path) => return Ok(vec![path]),

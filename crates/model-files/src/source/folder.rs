@@ -1,13 +1,13 @@
 //! A folder in Hugging Face layout: `config.json`, safetensors and `tokenizer.json`, and optionally
-//! `generation_config.json`, `tokenizer_config.json` and `chat_template.jinja`.
+//! `generation_config.json` and the files that [`super::tokenizer_files`] reads.
 
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools as _;
-use serde_json::Value;
 
+use super::tokenizer_files::{SavedTemplate, special_tokens};
 use super::{OpenedModel, TextModel, digest, read_text, read_text_if_there};
-use crate::chat::ChatTemplate;
+use crate::chat::TemplateDialect;
 use crate::config::{ModelConfig, TensorNames, stop_token_ids};
 use crate::error::{ModelError, Result};
 use crate::lora::ADAPTER_CONFIG;
@@ -16,8 +16,8 @@ use crate::weights::check_tensors;
 use crate::weights::renamed::RenamedWeights;
 use crate::weights::safetensors::SafetensorsWeights;
 
-pub(super) fn open(folder: &Path) -> Result<OpenedModel> {
-    let (mut text, config) = open_text(folder)?;
+pub(super) fn open(folder: &Path, dialect: TemplateDialect) -> Result<OpenedModel> {
+    let (mut text, config) = open_text(folder, dialect)?;
     let names = text.config.architecture.family().names;
     let weights = weights(folder, names)?;
     // transformers checks the tensors of its own models when it loads them.
@@ -108,7 +108,7 @@ fn no_config(folder: &Path) -> String {
 }
 
 /// Opens a folder without its weights. Also returns the text of `config.json`.
-pub(super) fn open_text(folder: &Path) -> Result<(TextModel, String)> {
+pub(super) fn open_text(folder: &Path, dialect: TemplateDialect) -> Result<(TextModel, String)> {
     if !folder.is_dir() {
         return Err(ModelError::bad_file(
             folder,
@@ -128,87 +128,22 @@ pub(super) fn open_text(folder: &Path) -> Result<(TextModel, String)> {
     let config = read_text(&config_path)?;
     let generation = read_text_if_there(&folder.join("generation_config.json"))?;
     let tokenizer = std::fs::read(&tokenizer_path).map_err(ModelError::io(&tokenizer_path))?;
-    let tokenizer_config = tokenizer_config(folder)?;
-    let special_tokens = special_tokens(&tokenizer_config);
-    let text = TextModel {
+    let mut text = TextModel {
         config: ModelConfig::from_folder(folder, &config)?,
         tokenizer: Tokenizer::from_json(&tokenizer)?,
-        chat: chat_template(folder, &special_tokens)?,
-        special_tokens,
+        chat: None,
+        dialect,
+        special_tokens: special_tokens(folder, dialect)?,
         stop_token_ids: stop_token_ids(&config, generation.as_deref())?,
     };
-    let eos = special_token(&tokenizer_config, "eos_token");
-    Ok((text.complete(eos)?, config))
-}
-
-/// Reads `tokenizer_config.json`; without such a file the result is null.
-fn tokenizer_config(folder: &Path) -> Result<Value> {
-    let path = folder.join("tokenizer_config.json");
-    match read_text_if_there(&path)? {
-        Some(text) => serde_json::from_str(&text)
-            .map_err(|error| ModelError::bad_file(&path, format!("not JSON: {error}"))),
-        None => Ok(Value::Null),
+    if let Some(saved) = SavedTemplate::in_dialect(folder, dialect)? {
+        text.chat = Some(text.compile_template(&saved.text)?);
     }
-}
 
-/// The source of a chat template that transformers has saved with a model or an adapter.
-#[derive(Clone, Debug)]
-pub struct SavedTemplate {
-    pub file: PathBuf,
-    pub text: String,
-}
-
-impl SavedTemplate {
-    /// Reads `chat_template.jinja`, or else `tokenizer_config.json`. The latter has either a string
-    /// or a list of named templates, of which `default` is used.
-    pub fn find(folder: &Path) -> Result<Option<Self>> {
-        let file = folder.join("chat_template.jinja");
-        if let Some(text) = read_text_if_there(&file)? {
-            return Ok(Some(Self { file, text }));
-        }
-
-        let config = tokenizer_config(folder)?;
-        let text = match &config["chat_template"] {
-            Value::Array(named) => {
-                let default = named.iter().find(|entry| entry["name"] == "default");
-                default.and_then(|entry| entry["template"].as_str())
-            }
-            one => one.as_str(),
-        };
-        Ok(text.map(|text| Self {
-            file: folder.join("tokenizer_config.json"),
-            text: text.to_owned(),
-        }))
-    }
-}
-
-fn chat_template(
-    folder: &Path,
-    special_tokens: &[(String, String)],
-) -> Result<Option<ChatTemplate>> {
-    let saved = SavedTemplate::find(folder)?;
-    saved
-        .map(|saved| ChatTemplate::new(&saved.text, special_tokens))
-        .transpose()
-}
-
-fn special_tokens(config: &Value) -> Vec<(String, String)> {
-    let names = [
-        "bos_token",
-        "eos_token",
-        "unk_token",
-        "pad_token",
-        "sep_token",
-        "cls_token",
-    ];
-    names
+    let eos = text
+        .special_tokens
         .iter()
-        .filter_map(|name| Some(((*name).to_owned(), special_token(config, name)?.to_owned())))
-        .collect()
-}
-
-/// Reads a token from `tokenizer_config.json`, where it is a string or an `AddedToken` object.
-fn special_token<'a>(config: &'a Value, name: &str) -> Option<&'a str> {
-    let token = &config[name];
-    token.as_str().or_else(|| token["content"].as_str())
+        .find(|(name, _)| name == "eos_token");
+    let eos = eos.map(|(_, token)| token.clone());
+    Ok((text.complete(eos.as_deref())?, config))
 }

@@ -8,6 +8,7 @@ use super::{
     DownloadScope,
     files::{CONFIG, INDEX, OPTIONAL_FILES, SINGLE, TOKENIZER},
     read_text,
+    tokenizer_files::TOOL_USE_TEMPLATE,
 };
 use crate::{config::read_json, error::Result, weights::safetensors::shards};
 
@@ -29,7 +30,7 @@ pub(super) fn fetch(repository: &Repository, parts: DownloadScope) -> Result<Pat
 /// without a chat template.
 fn fetch_tokenizer(repository: &Repository) -> Result<()> {
     let is_cached = repository.is_cached(TOKENIZER);
-    for name in OPTIONAL_FILES {
+    for name in OPTIONAL_FILES.into_iter().chain([TOOL_USE_TEMPLATE]) {
         if is_cached {
             repository.fetch_optional(name)?;
         } else {

@@ -7,11 +7,11 @@ use std::{collections::BTreeMap, path::Path};
 
 use tina_base::digest::{hex, sha256};
 use tina_data::{ProgressCallback, PromptRenderer};
-use tina_model_files::{ModelSource, OpenedModel, TextModel};
+use tina_model_files::{ModelSource, OpenedModel, TemplateDialect, TextModel};
 
 use crate::{
     folder::{ADAPTERS, CHAT_TEMPLATE_FILE},
-    open::{Run, RunError, adapter_template, origin::chat_template},
+    open::{Origin, Run, RunError, adapter_template, origin::chat_template},
     provenance::Provenance,
 };
 
@@ -28,7 +28,8 @@ impl Run {
     /// Opens the base model with the run's stop tokens. [`Run::install_chat_template`] or a
     /// [`PromptRenderer`] for [`Run::config`] completes the prompt format.
     pub fn open_model(&self, note: &ProgressCallback<'_>) -> Result<BaseModel, RunError> {
-        let mut model = tina_model_files::open(&self.model_source()?)?;
+        let mut model =
+            tina_model_files::open_in_dialect(&self.model_source()?, self.template_dialect())?;
         let difference = weights_difference(&model, self.model_digest()?.as_deref())
             .or(self.restore_tokens(&mut model.text));
         self.check_chat_template(&model.text)?;
@@ -40,7 +41,8 @@ impl Run {
 
     /// Like [`Run::open_model`], for commands that need no weights.
     pub fn open_text(&self, note: &ProgressCallback<'_>) -> Result<TextModel, RunError> {
-        let mut text = tina_model_files::open_text(&self.model_source()?)?;
+        let mut text =
+            tina_model_files::open_text_in_dialect(&self.model_source()?, self.template_dialect())?;
         self.check(self.restore_tokens(&mut text), note)?;
         self.check_chat_template(&text)?;
         Ok(text)
@@ -57,6 +59,13 @@ impl Run {
             return Ok(None);
         }
         self.model_digest()
+    }
+
+    fn template_dialect(&self) -> TemplateDialect {
+        match self.journal {
+            Some(_) => Origin::template_dialect(self.origin.as_ref()),
+            None => TemplateDialect::Transformers,
+        }
     }
 
     fn model_digest(&self) -> Result<Option<String>, RunError> {

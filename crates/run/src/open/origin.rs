@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tina_base::digest::{hex, sha256};
 use tina_config::RunConfig;
 use tina_data::{Dataset, prompts_to_json, read_chat_template};
-use tina_model_files::{ADAPTER_WEIGHTS, ChatTemplate, ModelSource, TextModel};
+use tina_model_files::{ADAPTER_WEIGHTS, ChatTemplate, ModelSource, TemplateDialect, TextModel};
 
 use crate::{
     folder::CHAT_TEMPLATE_FILE,
@@ -22,6 +22,8 @@ pub struct Origin {
     pub hub_commits: HubCommits,
     /// The text of the config's or the model's chat template, without Tina's adaptations.
     pub chat_template: Option<String>,
+    /// Earlier releases recorded none.
+    pub(crate) template_dialect: Option<TemplateDialect>,
     pub tokenizer_digest: String,
     pub(crate) special_tokens: Vec<(String, String)>,
     pub(crate) stop_token_ids: Vec<u32>,
@@ -38,6 +40,12 @@ impl Origin {
     pub fn read(journal: &JournalReader) -> Result<Option<Self>, RunError> {
         let origin = journal.origin()?.map(|json| serde_json::from_str(&json));
         origin.transpose().map_err(damaged)
+    }
+
+    /// Returns the dialect of a stored run's prompts, given the result of [`Self::read`].
+    pub fn template_dialect(origin: Option<&Self>) -> TemplateDialect {
+        let recorded = origin.and_then(|origin| origin.template_dialect);
+        recorded.unwrap_or(TemplateDialect::Legacy)
     }
 }
 
@@ -140,6 +148,7 @@ impl RunRecord {
         let origin = Origin {
             hub_commits,
             chat_template: chat_template(config, own_template, text)?,
+            template_dialect: Some(text.dialect),
             tokenizer_digest: text.tokenizer.digest(),
             special_tokens: text.special_tokens.clone(),
             stop_token_ids: text.stop_token_ids.clone(),

@@ -17,6 +17,7 @@ pub(super) fn letters(decoder: &Decoder) -> TextModel {
         config: decoder.config().clone(),
         tokenizer: Tokenizer::from_json(tokenizer.as_bytes()).unwrap(),
         chat: None,
+        dialect: tina_model::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: vec![5],
     }
