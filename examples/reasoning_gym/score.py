@@ -1,6 +1,6 @@
 """A reward program that scores a completion with reasoning-gym's scorer for the row's task.
 
-The whole completion is the answer. Many scorers give partial credit, and Tina counts only a score of 1 as correct.
+Reasoning is not scored. Many scorers give partial credit, and Tina counts only a score of 1 as correct.
 """
 
 import json
@@ -14,5 +14,5 @@ scorer_of = cache(reasoning_gym.get_score_answer_fn)
 for line in sys.stdin:
     request = json.loads(line)
     entry = request["row"]
-    score = scorer_of(entry["metadata"]["source_dataset"])(request["completion"].strip(), entry)
+    score = scorer_of(entry["metadata"]["source_dataset"])(request["final_answer"], entry)
     print(json.dumps({"id": request["id"], "reward": float(score)}), flush=True)

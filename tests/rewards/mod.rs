@@ -7,3 +7,4 @@ mod graded;
 mod judge;
 mod programs;
 mod python;
+mod python_files;

@@ -290,28 +290,6 @@ fn both_signatures_train_the_same_adapter_and_tina_try_explains_the_scores() {
 }
 
 #[test]
-fn init_writes_a_reward_for_each_trl_function() {
-    let bench = Bench::new();
-    let code = format!(
-        "{LETTERS_FOR_TRL}\ndef helper(text): ...\nasync def short(\n    prompts,\n    completions,\n): ...\n"
-    );
-    fs::write(bench.path("mine.py"), code).unwrap();
-    let arguments = [
-        "init",
-        "problems.jsonl",
-        "--reward=mine.py",
-        "--model=model",
-    ];
-    let ended = bench.run(&arguments);
-    assert_eq!(ended.status, Some(0), "{}", ended.stderr);
-
-    let config = fs::read_to_string(bench.path("problems.toml")).unwrap();
-    let functions = config.lines().filter(|line| line.starts_with("function"));
-    let expected = ["function = \"letters\"", "function = \"short\""];
-    assert_eq!(functions.collect::<Vec<_>>(), expected);
-}
-
-#[test]
 fn a_decorator_may_supply_an_argument() {
     let code = r"
 import functools
@@ -328,4 +306,77 @@ def compute_score(solution_str, ground_truth, grader):
 ";
     let output = run(&[("reward.py", code)], "", &completions(&["abc"]));
     assert_eq!(scores(&output), json!([3.0]));
+}
+
+#[test]
+fn any_callable_is_a_reward_and_a_factory_gets_the_kwargs() {
+    let code = r"
+import functools
+
+def brevity(completions, limit, **kwargs):
+    return [len(text) / limit for text in completions]
+
+def get_brevity(limit=2):
+    return lambda completions, **kwargs: brevity(completions, limit)
+
+class Brevity:
+    def __init__(self, limit=2):
+        self.limit = limit
+    def __call__(self, completions, **kwargs):
+        return brevity(completions, self.limit)
+
+def logged(function):
+    return lambda *args, **kwargs: function(*args, **kwargs)
+
+def batched(function):
+    @functools.wraps(function)
+    def wrapper(completions, **kwargs):
+        return [function(text) for text in completions]
+    return wrapper
+
+@logged
+def hidden(solution_str):
+    return len(solution_str) / 4
+
+@batched
+def per_text(text):
+    return len(text) / 4
+
+def handed_on(**kwargs):
+    return brevity(limit=4, **kwargs)
+
+def from_kwargs(limit=4, **kwargs):
+    return len(kwargs['solution_str']) / limit
+
+def constant():
+    return 1
+
+made, partial, instance = get_brevity(4), functools.partial(brevity, limit=4), Brevity(4)
+";
+    let plain = "made partial instance hidden per_text handed_on from_kwargs constant";
+    let plain = plain.split(' ').map(|name| (name, ""));
+    let built = ["get_brevity", "Brevity"].map(|name| (name, "kwargs = {limit = 4}"));
+    for (name, kwargs) in plain.chain(built) {
+        let keys = format!("function = '{name}'\n{kwargs}");
+        let output = run(&[("r.py", code)], &keys, &completions(&["four"]));
+        assert_eq!(scores(&output), json!([1.0]), "{name}");
+    }
+}
+
+#[test]
+fn comments_and_docstrings_do_not_change_how_a_function_is_called() {
+    let code = r#"
+def reward(completions, **kwargs):
+    """For messages, this would read completions[0]["content"]."""
+    return [len(text.strip()) for text in completions]  # Not text[0]["content"].
+
+def compute_score(solution_str):
+    # No longer needed: solution_str.partition("Assistant:")
+    return 1
+"#;
+    let input = completions(&["abc"]);
+    let output = run(&[("r.py", code)], "function = 'reward'", &input);
+    assert_eq!(scores(&output), json!([3.0]));
+    let output = run(&[("r.py", code)], "", &input);
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
 }

@@ -17,8 +17,9 @@ use tina_model::{
     gpu_plan::{CONTEXT, PeakMemory},
 };
 use tina_results::{advice::notes::percent, words};
+use tina_scoring::python::inspection::check_functions;
 
-use crate::Failure;
+use crate::{Failure, block_on};
 
 /// The size of the square matrices in the GPU benchmark, large enough to saturate a big GPU.
 const BENCHMARK_MATRIX_SIZE: usize = 4096;
@@ -87,6 +88,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         (Some(path), Some(kind)) => print_forecast(path, kind.map_or_else(this_gpu, Ok)?, args)?,
         (Some(path), None) if args.json => {
             let config = args.resolve(path)?;
+            check_reward_functions(&config)?;
             warn_of_settings(&config);
             match open_and_warn(&config) {
                 Ok(model) => drop(report_backends(&config, &model)),
@@ -95,8 +97,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             println!("{}", serde_json::json!({"config": config.to_table()}));
         }
         (Some(path), None) => {
-            print!("{}", explain_config(path, &args.overrides())?);
+            let explained = explain_config(path, &args.overrides())?;
             let mut config = args.resolve(path)?;
+            check_reward_functions(&config)?;
+            print!("{explained}");
             if config.learner.lr.is_none() || config.sampling.max_tokens.is_none() {
                 println!(
                     "\n# The learning rates and sampling.max_tokens, if unset, are derived from the model and the \
@@ -137,6 +141,18 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         },
     }
     Ok(())
+}
+
+/// Imports the files of `python` rewards.
+fn check_reward_functions(config: &RunConfig) -> Result<(), Failure> {
+    let findings = block_on(async { Ok(check_functions(config).await) })?;
+    for warning in findings.warnings {
+        eprintln!("warning: {warning}");
+    }
+    if findings.errors.is_empty() {
+        return Ok(());
+    }
+    Err(findings.errors.join("\n").into())
 }
 
 fn warn_of_settings(config: &RunConfig) {

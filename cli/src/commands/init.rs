@@ -1,9 +1,11 @@
 //! `tina init`: writes a starter config for a dataset, as `tina-detect` drafts it.
 //!
 //! `readings` lets the user decide if the dataset can be read in several ways. `trial` times a few
-//! steps for `--minutes`. `synthetic` first generates the dataset with a larger model.
+//! steps for `--minutes`. `synthetic` first generates the dataset with a larger model, and
+//! `reward_file` imports the file of `--reward`.
 
 mod readings;
+mod reward_file;
 mod synthetic;
 mod trial;
 
@@ -57,8 +59,8 @@ pub(crate) struct Args {
     /// document [default: derived from the answers]
     #[arg(long, value_name = "TASK", value_parser = task_name)]
     task: Option<TaskName>,
-    /// Python file with the reward for GRPO: compute_score as in verl, or functions as in TRL. If the file
-    /// doesn't exist, a placeholder is written
+    /// Python file with the reward for GRPO: compute_score as in verl, or functions as in TRL. It is
+    /// imported with python3. If the file doesn't exist, a placeholder is written
     #[arg(long, value_name = "FILE", conflicts_with_all = ["task", "tools"])]
     reward: Option<String>,
     /// Use only the rows that meet this condition, e.g. 'level <= 3'. May be repeated [default: the
@@ -140,11 +142,13 @@ fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
     // The columns are chosen first, so that a mistake in them doesn't wait for a download.
     let found = readings::decide(args, args.request(), locate)?;
     let mut model = tina_model::open_text(&model_source)?;
+    let reward_file = reward_file::GivenRewardFile::default();
     let destination = Destination {
         config: out,
         run_name: run_name(name),
         model_source: &args.model,
         model: &model,
+        reward_functions: &|path| reward_file.functions(path),
     };
     let request = found.request().clone();
     let mut found = Some(found);
@@ -164,7 +168,7 @@ fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
     let derived = fill_unset(&mut config, &model, &dataset);
 
     write(out, &text, args.overwrite)?;
-    let to_do = write_reward_file(&draft)?;
+    let to_do = write_reward_file(&draft)?.or_else(|| reward_file.to_do());
     match (args.minutes, &to_do) {
         (Some(minutes), None) => fit_to_minutes(&mut draft, minutes, out, &config)?,
         (Some(_), Some(_)) => println!(
@@ -173,6 +177,7 @@ fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
         (None, _) => {}
     }
     describe(&draft, &dataset);
+    reward_file.describe();
     for prompt in data::first_prompts(&dataset, &model.tokenizer)? {
         println!("{prompt}");
     }

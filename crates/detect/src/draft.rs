@@ -14,7 +14,7 @@ use tina_reward::task::{TaskName, json_schema};
 
 use self::inspection::Inspection;
 use crate::{
-    DetectError, Located, RewardFile, TargetKind,
+    DetectError, Located, RewardFile, RewardFunction, TargetKind,
     columns::Columns,
     examples::{self, longest},
     instruction::OwnInstruction,
@@ -52,6 +52,8 @@ pub struct Destination<'a> {
     /// The value of `model.source`.
     pub model_source: &'a str,
     pub model: &'a TextModel,
+    /// Finds the functions in the file of [`crate::Request::reward`].
+    pub reward_functions: &'a dyn Fn(&str) -> Vec<RewardFunction>,
 }
 
 /// The values from which the config file is rendered.
@@ -269,7 +271,7 @@ impl Draft {
             all_turns: data.has_earlier_replies,
             skips_thinking: method.skips_thinking,
             reasons: method.reasons,
-            rewards: Rewards::choose(&found, &data.target.kind, out),
+            rewards: Rewards::choose(&found, &data.target.kind, to),
             has_given_reward: request.reward.is_some(),
             columns: found.columns,
             target: data.target,
@@ -299,6 +301,7 @@ impl Draft {
         };
         let mut lines = vec![layout, task, method.to_owned()];
         lines.extend(self.columns.notes.iter().cloned());
+        lines.extend(self.rewards.notes.iter().cloned());
         lines
     }
 

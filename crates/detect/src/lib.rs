@@ -44,7 +44,7 @@ pub use self::{
     error::{DetectError, Reading, Unsure},
     kind::TargetKind,
     locate::{Located, locate},
-    rewards::RewardFile,
+    rewards::{RewardFile, RewardFunction},
 };
 
 /// A dataset, and what the user has said about it. Everything else is detected.
@@ -60,7 +60,7 @@ pub struct Request {
     pub instruction: Option<String>,
     /// A file with tool definitions.
     pub tools: Option<String>,
-    /// A Python file whose `compute_score` is the reward.
+    /// A Python file with the reward functions.
     pub reward: Option<String>,
     /// The conditions for the rows to train on. An empty list selects all rows.
     pub filter: Option<Vec<String>>,

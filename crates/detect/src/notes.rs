@@ -6,7 +6,6 @@ use crate::{
     Request, TargetKind,
     columns::Columns,
     guess::profile::{Column, ValueType},
-    rewards::has_trl_functions,
     table::Table,
 };
 
@@ -34,8 +33,11 @@ pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns
              whole; to train on the replies alone, put them in a column of their own".to_owned(),
         );
     }
-    if request.task.is_none() && has_marked_results(table, columns) {
-        notes.push(on_marked_results(request, answer));
+    if request.task.is_none() && request.reward.is_none() && has_marked_results(table, columns) {
+        notes.push(
+            "only the result after #### is used; to train on the steps before it: --task reasoning"
+                .to_owned(),
+        );
     }
 
     for tools in ["responses_create_params.tools", "extra_info.tools_kwargs"] {
@@ -101,21 +103,4 @@ pub(crate) fn has_marked_results(table: &Table, columns: &Columns) -> bool {
         columns.answer.starts_with("reward_model.") && columns.has_kind(&TargetKind::CheckerData);
     let target = table.column(&columns.answer);
     !is_passed_whole && target.is_some_and(|column| mostly(&column.cells, is_marked))
-}
-
-fn on_marked_results(request: &Request, answer: &str) -> String {
-    match &request.reward {
-        None => {
-            "only the result after #### is used; to train on the steps before it: --task reasoning"
-                .to_owned()
-        }
-        Some(file) if has_trl_functions(&std::fs::read_to_string(file).unwrap_or_default()) => {
-            format!(
-                "the reward functions get the whole column {answer:?}, as in TRL, so they must extract the result after ####"
-            )
-        }
-        Some(_) => format!(
-            "ground_truth is only the result after #### (ground_truth_after); extra_info has the whole column {answer:?}"
-        ),
-    }
 }

@@ -1,24 +1,26 @@
 //! Chooses the rewards of a config, and the files that they need.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::LazyLock,
-};
+use std::path::{Path, PathBuf};
 
-use regex::Regex;
-use tina_reply::turn::mentions_reply;
 use toml::Value;
 
-use crate::{Located, TargetKind, layouts::REASONING_GYM, notes::has_marked_results};
+use crate::{Destination, Located, TargetKind, layouts::REASONING_GYM, notes::has_marked_results};
 
+const DEFAULT_FUNCTION: &str = "compute_score";
 const PLACEHOLDER: &str = include_str!("rewards/placeholder.py");
 const REASONING_GYM_REWARD: &str = include_str!("rewards/reasoning_gym_reward.py");
 /// The number of characters of a reference that a placeholder quotes.
 const QUOTED_CHARACTERS: usize = 300;
-/// Matches the definition of a public, top-level function with the parameter `completions`.
-static TRL_FUNCTION: LazyLock<Option<Regex>> = LazyLock::new(|| {
-    Regex::new(r"(?m)^(?:async )?def ([A-Za-z](?-u:\w*))\([^)]*(?-u:\bcompletions\b)").ok()
-});
+
+/// A function in the user's reward file.
+#[derive(Clone, Debug)]
+pub struct RewardFunction {
+    pub name: String,
+    /// Whether it has TRL's signature instead of verl's.
+    pub is_trl: bool,
+    /// Whether it looks for the start of the model's turn in `solution_str`.
+    pub expects_prompt: bool,
+}
 
 /// A file that is written next to the config, unless it exists.
 pub struct RewardFile {
@@ -32,6 +34,8 @@ pub struct RewardFile {
 pub(crate) struct Rewards {
     pub(crate) toml: String,
     pub(crate) file: Option<RewardFile>,
+    /// What the reward functions get, where that isn't obvious.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Rewards {
@@ -42,12 +46,12 @@ impl Rewards {
             .count()
     }
 
-    /// `config` is the path of the future config.
-    pub(crate) fn choose(found: &Located, kind: &TargetKind, config: &Path) -> Self {
+    pub(crate) fn choose(found: &Located, kind: &TargetKind, to: &Destination<'_>) -> Self {
         if !kind.is_for_checker() {
             return Self {
                 toml: built_in(kind).to_owned(),
                 file: None,
+                notes: Vec::new(),
             };
         }
         let columns = &found.columns;
@@ -55,17 +59,25 @@ impl Rewards {
             return Self {
                 toml: code(&columns.answer),
                 file: None,
+                notes: Vec::new(),
             };
         }
+        let config = to.config;
         let stem = config.file_stem().unwrap_or_default().to_string_lossy();
         let path = match &found.request.reward {
             Some(given) => PathBuf::from(given),
             None => config.with_file_name(format!("{stem}_reward.py")),
         };
+        let own = match &found.request.reward {
+            Some(file) => (to.reward_functions)(file),
+            None => Vec::new(),
+        };
+        let notes = notes(found, &own);
         let Some(sources) = &columns.mixed_sources else {
             return Self {
-                toml: functions(found, &path).join("\n"),
+                toml: functions(found, &path, &own).join("\n"),
                 file: Some(function_file(found, path)),
+                notes,
             };
         };
         let mut tables = Vec::new();
@@ -75,7 +87,7 @@ impl Rewards {
                 vec![built_in(&TargetKind::Formula).to_owned()],
             ),
             (&sources.with_tests, vec![code(&columns.answer)]),
-            (&sources.others, functions(found, &path)),
+            (&sources.others, functions(found, &path, &own)),
         ] {
             if names.is_empty() {
                 continue;
@@ -90,6 +102,7 @@ impl Rewards {
         Self {
             toml: tables.join("\n"),
             file: (!sources.others.is_empty()).then(|| function_file(found, path)),
+            notes,
         }
     }
 }
@@ -115,25 +128,6 @@ fn code(tests: &str) -> String {
     )
 }
 
-/// Returns the names of a file's functions that take `completions`, as TRL's rewards do.
-fn trl_functions(code: &str) -> Vec<&str> {
-    let mut names = Vec::new();
-    for found in TRL_FUNCTION
-        .iter()
-        .flat_map(|pattern| pattern.captures_iter(code))
-    {
-        let (_, [name]) = found.extract();
-        if !names.contains(&name) {
-            names.push(name);
-        }
-    }
-    names
-}
-
-pub(crate) fn has_trl_functions(code: &str) -> bool {
-    !code.contains("compute_score") && !trl_functions(code).is_empty()
-}
-
 fn trl_function(path: &Path, name: &str) -> String {
     format!(
         "[[reward]]\n# A reward function as in TRL. The rewards of all such tables are added; remove those that \
@@ -143,26 +137,61 @@ fn trl_function(path: &Path, name: &str) -> String {
     )
 }
 
-/// Returns a table for the file's `compute_score`, or else one for each of its TRL functions.
-fn functions(found: &Located, path: &Path) -> Vec<String> {
-    let code = std::fs::read_to_string(path).unwrap_or_default();
-    if !has_trl_functions(&code) {
-        return vec![compute_score(found, path, &code)];
+/// Returns a table for each function. Without any, the file has yet to get its `compute_score`.
+fn functions(found: &Located, path: &Path, own: &[RewardFunction]) -> Vec<String> {
+    let default = [RewardFunction {
+        name: DEFAULT_FUNCTION.to_owned(),
+        is_trl: false,
+        expects_prompt: false,
+    }];
+    let mut tables = Vec::new();
+    for function in if own.is_empty() { &default } else { own } {
+        tables.push(if function.is_trl {
+            trl_function(path, &function.name)
+        } else {
+            verl_function(found, path, function)
+        });
     }
-    let names = trl_functions(&code);
-    names.iter().map(|name| trl_function(path, name)).collect()
+    tables
 }
 
-fn compute_score(found: &Located, path: &Path, code: &str) -> String {
+fn notes(found: &Located, own: &[RewardFunction]) -> Vec<String> {
+    let mut notes = Vec::new();
+    let answer = &found.columns.answer;
+    if found.request.reward.is_some() && has_marked_results(&found.table, &found.columns) {
+        notes.push(if own.iter().any(|function| function.is_trl) {
+            format!(
+                "the reward functions get the whole column {answer:?}, as in TRL, so they must extract the result after ####"
+            )
+        } else {
+            format!(
+                "ground_truth is only the result after #### (ground_truth_after); extra_info has the whole column {answer:?}"
+            )
+        });
+    }
+    for function in own.iter().filter(|function| function.expects_prompt) {
+        notes.push(format!(
+            "{} looks for the start of the model's turn, so solution_str includes the prompt (with_prompt)",
+            function.name
+        ));
+    }
+    notes
+}
+
+fn verl_function(found: &Located, path: &Path, function: &RewardFunction) -> String {
+    let name = &function.name;
     let mut toml = format!(
-        "[[reward]]\n# The function compute_score(data_source, solution_str, ground_truth, extra_info) of this file, as in verl.\n\
+        "[[reward]]\n# The function {name}(data_source, solution_str, ground_truth, extra_info) of this file, as in verl.\n\
          kind = \"python\"\nname = \"score\"\npath = {}\n",
         Value::from(path.display().to_string())
     );
+    if name != DEFAULT_FUNCTION {
+        toml += &format!("function = {}\n", Value::from(name.as_str()));
+    }
     if has_marked_results(&found.table, &found.columns) {
         toml += "# ground_truth is only the result after this marker. Remove the key for the whole answer.\nground_truth_after = \"####\"\n";
     }
-    if mentions_reply(code) {
+    if function.expects_prompt {
         toml += "# The file looks for the start of the model's turn, so solution_str includes the prompt.\nwith_prompt = true\n";
     }
     toml

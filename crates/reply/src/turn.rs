@@ -9,7 +9,7 @@ pub const REPLY_TOKENS: [&str; 5] = [
     "<｜Assistant｜>",
 ];
 /// The same in the plain prompts of base models, such as those of DeepSeek-R1-Zero.
-const PLAIN_REPLY: &str = "Assistant:";
+pub const PLAIN_REPLY: &str = "Assistant:";
 
 /// Whether a text marks the start of the model's turn.
 pub fn mentions_reply(text: &str) -> bool {

@@ -13,9 +13,10 @@ section! {
         /// The Python file (verl's `custom_reward_function.path`). If it isn't in the directory
         /// where tina is started, it is looked up next to the config.
         path: String;
-        /// The function's name.
+        /// The name of the function or callable object, or of a factory or class that makes it.
         function: String = "compute_score".to_owned();
-        /// Further keyword arguments of the function (verl's `reward_kwargs`).
+        /// Further keyword arguments of the function (verl's `reward_kwargs`), or the arguments of
+        /// its factory or class.
         kwargs: Arguments = Arguments::default();
         /// Whether `solution_str` begins with the prompt, as it did in early versions of verl.
         with_prompt: bool = false;
@@ -26,7 +27,7 @@ section! {
         /// of a step or evaluation, ordered by group; `completion`: a list of one. Unset: `step`.
         per: Option<RequestScope> = None;
         /// Whether a TRL function gets prompts and completions as lists of messages instead of text.
-        /// Unset: if the row's `prompt` is such a list, or the file contains `[0]["content"]`.
+        /// Unset: if the row's `prompt` is such a list, or the file's code has `[0]["content"]`.
         conversational: Option<bool> = None;
         /// The Python interpreter, which must have the packages that the file imports.
         #[change = EachStart]

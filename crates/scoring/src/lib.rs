@@ -8,6 +8,7 @@
 //!
 //! A reward that isn't built in comes from one of these:
 //! - [`programs`] manages the user's processes for rewards and environments.
+//! - [`python`] imports a reward function's file, and calls or describes it.
 //! - `judge` prompts an LLM judge.
 //! - `code` runs generated code on its tests in a [`sandbox`], and `test_check` finds broken tests.
 //! - `caller` is the interface to a Python script that drives the run and computes its rewards.
@@ -19,6 +20,7 @@ mod error;
 pub mod failures;
 mod judge;
 pub mod programs;
+pub mod python;
 pub mod readiness;
 pub mod sandbox;
 mod scorer;

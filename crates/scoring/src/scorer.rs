@@ -26,6 +26,7 @@ use tina_config::RunConfig;
 use tina_reply::ReasoningMode;
 use tina_reward::TokenNeeds;
 
+pub(crate) use self::program::start_timeout;
 use self::{configured::ConfiguredReward, program::RewardProgram};
 pub use self::{
     input::{CompletionToScore, DecodedCompletion},

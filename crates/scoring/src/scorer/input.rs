@@ -45,8 +45,10 @@ impl ScoringInput {
     pub(super) fn new(completion: &CompletionToScore<'_>, prompt: String) -> Self {
         let (view, round) = (&completion.view, completion.group.round());
         let reference = view.reference.text();
+        let answer = view.reply.answer_from_last_tags().unwrap_or_default();
         let mut request = json!({
             "completion": completion.program_text,
+            "final_answer": answer.trim(),
             "gold": reference,
             "prompt": view.reply.prompt(),
             "tokens": view.tokens.count(),
@@ -67,11 +69,7 @@ impl ScoringInput {
             round,
             prompt,
             reference: reference.to_owned(),
-            answer: view
-                .reply
-                .answer_from_last_tags()
-                .unwrap_or_default()
-                .into_owned(),
+            answer: answer.into_owned(),
         }
     }
 

@@ -10,11 +10,11 @@ use tokio::sync::OnceCell;
 use crate::{
     ScoringError,
     programs::{ProgramPool, ProgramSpec},
+    python::{self, LACKS_PROMPT},
 };
 
 /// The default of `start_timeout_s`.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-const CALL_FUNCTION: &str = include_str!("call_function.py");
 
 pub(super) struct RewardProgram {
     name: String,
@@ -77,10 +77,13 @@ impl RewardProgram {
                 end_of_log: self.pool.end_of_log(),
             });
         }
-        let takes_batch = description.metrics == [("takes_batch".to_owned(), 1.0)];
+        let is_true = |name: &str| description.metrics.contains(&(name.to_owned(), 1.0));
+        if is_true("lacks_prompt") {
+            tracing::warn!("{}: its function {LACKS_PROMPT}", self.name);
+        }
 
         // A function for batches may compare their completions, so it gets whole steps by default.
-        Ok(self.configured_scope.unwrap_or(if takes_batch {
+        Ok(self.configured_scope.unwrap_or(if is_true("takes_batch") {
             RequestScope::Step
         } else {
             RequestScope::Completion
@@ -92,7 +95,7 @@ impl RewardProgram {
     }
 }
 
-fn start_timeout(seconds: Option<f64>) -> Duration {
+pub(crate) fn start_timeout(seconds: Option<f64>) -> Duration {
     seconds.map_or(START_TIMEOUT, Duration::from_secs_f64)
 }
 
@@ -102,28 +105,13 @@ fn python_spec(
     name: String,
     log: Option<PathBuf>,
 ) -> ProgramSpec {
-    let keys = json!({
-        "path": python.path,
-        "function": python.function,
-        "kwargs": python.kwargs.0,
-        "with_prompt": python.with_prompt,
-        "ground_truth_after": python.ground_truth_after,
-        "per": python.per.map(RequestScope::as_str),
-        "conversational": python.conversational,
-        "question_field": config.data.question_field,
-        "steps": config.run.steps,
-    });
-    let command = [
-        &python.interpreter,
-        "-u",
-        "-c",
-        CALL_FUNCTION,
-        &keys.to_string(),
-    ];
+    let mut keys = python::keys(python);
+    keys["question_field"] = json!(config.data.question_field);
+    keys["steps"] = json!(config.run.steps);
 
     ProgramSpec {
         name,
-        command: command.map(str::to_owned).into(),
+        command: python::command(&python.interpreter, &[], &keys),
         wrapped: Some(format!(
             "the function {} of {}, called by {},",
             python.function, python.path, python.interpreter

@@ -1,7 +1,8 @@
 """A reward program that calls a Python function with the signature of verl or of TRL.
 
 Its one argument is JSON with the keys of a `python` reward. It writes an empty line when it has imported the file.
-Apart from the requests of any reward program, it answers `{"describe": true}` with the metric `takes_batch`.
+Apart from the requests of any reward program, it answers `{"describe": true}` with the metrics `takes_batch` and
+`lacks_prompt`.
 """
 
 from __future__ import annotations
@@ -13,22 +14,23 @@ import inspect
 import json
 import math
 import os
+import platform
 import re
 import sys
 import traceback
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
+
+from reward_signature import FINAL_ANSWER, VERL_ARGUMENTS, Signature
+from reward_source import Source
 
 if TYPE_CHECKING:
     Json = dict[str, Any]
 
-VERL_ARGUMENTS = ("data_source", "solution_str", "ground_truth", "extra_info")
-VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 FAILURES = (Exception, SystemExit, asyncio.CancelledError)
-# This is how a TRL function reads a conversational completion: `completion[0]["content"]`.
-READS_MESSAGES = re.compile(r"""\[(0|-1)\]\s*(\[|\.get\()\s*["']content["']""")
+LOOP = asyncio.new_event_loop()
 
 
 class ConfigError(Exception):
@@ -40,6 +42,7 @@ def load_module(path: Path) -> ModuleType:
 
     It can import its neighbours, its own package, and the packages of the working directory.
     """
+    share_event_loop()
     package_depth = next(at for at, folder in enumerate(path.parents) if not (folder / "__init__.py").exists())
     sys.path.insert(0, os.getcwd())
     sys.path.append(str(path.parents[package_depth]))
@@ -87,12 +90,46 @@ def is_name_taken(path: Path) -> bool:
 
 def find_function(module: ModuleType, name: str) -> Callable[..., Any]:
     function: Callable[..., Any] | None = getattr(module, name, None)
-    if function is None:
-        names = [
-            own for own, value in vars(module).items() if inspect.isfunction(value) and value.__module__ == module.__name__
-        ]
+    if not callable(function):
+        names = [own for own in Source(Path(str(module.__file__))).bindings if callable(getattr(module, own, None))]
         raise ConfigError(f"it has no function {name}; set the reward's `function` to one of: {', '.join(names)}")
     return function
+
+
+def build(factory: Callable[..., Any], name: str, kwargs: Json) -> Callable[..., Any] | None:
+    """Returns the reward that a factory or a class makes of `kwargs`, or None if it is a reward itself."""
+    signature = Signature(factory)
+    is_class = inspect.isclass(factory)
+    if not is_class and (signature.is_reward() or signature.is_opaque() or inspect.iscoroutinefunction(factory)):
+        return None
+    if missing := signature.missing(kwargs):
+        raise ConfigError(needs(name, missing))
+
+    try:
+        result: Callable[..., Any] = factory(**kwargs)
+    except FAILURES:
+        # It may be a reward after all, which looks for the completion in its `**kwargs`.
+        if not is_class and signature.accepts("solution_str"):
+            return None
+        raise
+    if is_class and not callable(result):
+        raise ConfigError(f"the instances of {name} can't be called; give one of their methods a top-level name")
+    # A random reward needs no parameters either.
+    return result if callable(result) else None
+
+
+def needs(name: str, missing: list[str]) -> str:
+    return (
+        f"{name} needs {', '.join(missing)}, which Tina doesn't pass. Use the arguments of verl"
+        f" ({', '.join(VERL_ARGUMENTS)}) or of TRL (completions, **kwargs), or set the reward's `kwargs`"
+    )
+
+
+def sources_of(function: Callable[..., Any], source: Source) -> list[Source]:
+    """Returns the reward's file, and the one from which it has imported the function."""
+    module = sys.modules.get(getattr(getattr(function, "func", function), "__module__", ""))
+    file = getattr(module, "__file__", None) or ""
+    return [source, Source(Path(file))] if file.endswith(".py") and os.path.isfile(file) else [source]
 
 
 def parsed(value: Any) -> Any:
@@ -167,22 +204,30 @@ def response_to(result: Any) -> Json:
     return {"reward": reward, "reason": printable("; ".join(texts))[:1000] or None, "metrics": metrics}
 
 
+def share_event_loop() -> None:
+    """Semaphores and connections belong to one event loop, so the import and all calls share it."""
+    asyncio.set_event_loop(LOOP)
+
+
 class RewardFunction:
-    def __init__(self, path: Path, keys: Json) -> None:
+    def __init__(self, module: ModuleType, path: Path, keys: Json) -> None:
         self.path = path
         self.keys = keys
-        # Semaphores and connections belong to one event loop, so all calls share it.
-        self.loop = asyncio.new_event_loop()
-        asyncio.set_event_loop(self.loop)
-        self.function = find_function(load_module(path), keys["function"])
-        self.parameters = inspect.signature(self.function).parameters
-        source = path.read_text(errors="replace")
-        self.is_trl = "completions" in self.parameters
-        # `**kwargs` alone, or a decorator without `functools.wraps`, leaves only the file to tell.
-        if all(parameter.kind in VARIADIC for parameter in self.parameters.values()):
-            self.is_trl = "completions" in source and "solution_str" not in source
-        self.takes_batch = self.is_trl or "solution_strs" in self.parameters
-        self.reads_messages = READS_MESSAGES.search(source) is not None
+        self.source = Source(path)
+
+        named = find_function(module, keys["function"])
+        built = build(named, keys["function"], keys["kwargs"])
+        self.function = named if built is None else built
+        self.kwargs: Json = keys["kwargs"] if built is None else {}
+        self.signature = Signature(self.function)
+
+        self.is_trl = self.signature.is_trl()
+        # `**kwargs` that are only handed on leave the code behind them to tell.
+        if self.signature.is_opaque() and not self.is_trl:
+            words = self.source.words(keys["function"])
+            self.is_trl = "completions" in words and "solution_str" not in words
+        self.takes_batch = self.is_trl or "solution_strs" in self.signature.parameters
+        self.reads_messages = any(source.reads_messages() for source in sources_of(self.function, self.source))
         self.check_signature()
 
     def check_signature(self) -> None:
@@ -194,40 +239,33 @@ class RewardFunction:
             raise ConfigError(f'{name} scores one completion at a time; remove per = "step"')
 
         # A decorator may supply arguments itself, so only a call can tell what is missing.
-        if hasattr(self.function, "__wrapped__"):
+        if self.signature.is_decorated:
             return
+        known = {*VERL_ARGUMENTS, FINAL_ANSWER, self.signature.solution_parameter(), *self.kwargs}
+        if missing := self.signature.missing(known):
+            raise ConfigError(needs(name, missing))
 
-        known = {*VERL_ARGUMENTS, self.solution_parameter(), *self.keys["kwargs"]}
-        unknown = [
-            own
-            for own, parameter in self.parameters.items()
-            if own not in known and parameter.default is parameter.empty and parameter.kind not in VARIADIC
-        ]
-        if unknown:
-            raise ConfigError(
-                f"{name} needs {', '.join(unknown)}, which Tina doesn't pass. Use the arguments of verl"
-                f" ({', '.join(VERL_ARGUMENTS)}) or of TRL (completions, **kwargs), or set the reward's `kwargs`"
-            )
+    def expects_prompt(self) -> bool:
+        """Early versions of verl passed the prompt too, so their functions look for the start of the model's turn."""
+        return not self.is_trl and self.source.searches_for(self.keys["function"], self.keys["turn_markers"])
 
-    def solution_parameter(self) -> str:
-        """verl calls its scorers for one task by position, so they may name the completion freely."""
-        names = list(self.parameters)
-        if names[1:2] == ["ground_truth"] and names[0] not in VERL_ARGUMENTS and "solution_str" not in names:
-            return names[0]
-        return "solution_str"
+    def lacks_prompt(self) -> bool:
+        return not self.keys["with_prompt"] and self.expects_prompt()
 
     def call(self, arguments: Json) -> Any:
         """Passes the arguments that the function has, because those for one task often take only two."""
-        if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in self.parameters.values()):
-            arguments = {name: value for name, value in arguments.items() if name in self.parameters}
+        arguments = {name: value for name, value in arguments.items() if self.signature.accepts(name)}
         # A function that calls `asyncio.run` itself leaves the thread without an event loop.
-        asyncio.set_event_loop(self.loop)
-        result = self.function(**{**arguments, **self.keys["kwargs"]})
-        return self.loop.run_until_complete(result) if inspect.isawaitable(result) else result
+        share_event_loop()
+        result = self.function(**{**arguments, **self.kwargs})
+        return LOOP.run_until_complete(result) if inspect.isawaitable(result) else result
 
     def score_one(self, request: Json) -> Json:
         arguments = verl_arguments(request, self.keys)
-        arguments[self.solution_parameter()] = arguments.pop("solution_str")
+        arguments[self.signature.solution_parameter()] = arguments.pop("solution_str")
+        # verl has no such argument, so a function that hands its `**kwargs` on might not expect it.
+        if FINAL_ANSWER in self.signature.parameters:
+            arguments[FINAL_ANSWER] = request[FINAL_ANSWER]
         return response_to(self.call(arguments))
 
     def score_batch(self, requests: list[Json]) -> list[Json]:
@@ -295,7 +333,7 @@ class RewardFunction:
 
     def respond(self, request: Json) -> Json:
         if "describe" in request:
-            return {"reward": None, "metrics": {"takes_batch": self.takes_batch}}
+            return {"reward": None, "metrics": {"takes_batch": self.takes_batch, "lacks_prompt": self.lacks_prompt()}}
         if "completions" not in request:
             return self.score_batch([request])[0] if self.takes_batch else self.score_one(request)
         responses = self.score_step(request["completions"])
@@ -349,6 +387,10 @@ def report(error: BaseException, path: Path) -> str:
     if isinstance(error, ConfigError):
         return str(error)
     print_traceback(error)
+    # A syntax error from `eval` has no file.
+    if isinstance(error, SyntaxError) and os.path.isfile(error.filename or ""):
+        place = f"{Path(str(error.filename)).name}:{error.lineno}:{error.offset}"
+        return printable(f"{type(error).__name__} at {place}: {error.msg} (Python {platform.python_version()})")
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(path)]
     place = f" at {path.name}:{frames[-1].lineno}" if frames else ""
     return printable(f"{type(error).__name__}{place}: {str(error)[:500]}")
@@ -362,21 +404,26 @@ def print_traceback(error: BaseException) -> None:
     traceback.print_exception(type(error), error, frames)
 
 
-def main() -> None:
-    keys = json.loads(sys.argv[1])
-    sys.argv = [keys["path"]]
-    # Whatever the function or its child processes print goes to the log, and they can't read requests.
+def private_streams() -> tuple[TextIO, TextIO]:
+    """Takes over standard input and output, so that whatever the file or its child processes print goes to the log."""
     requests = os.fdopen(os.dup(0), encoding="utf-8")
     responses = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
+    return requests, responses
+
+
+def main() -> None:
+    keys = json.loads(sys.argv[1])
+    sys.argv = [keys["path"]]
+    requests, responses = private_streams()
 
     def send(request: Json, response: Json) -> None:
         print(json.dumps({"id": request["id"], **response}), file=responses, flush=True)
 
     path = Path(keys["path"]).resolve()
     try:
-        function = RewardFunction(path, keys)
+        function = RewardFunction(load_module(path), path, keys)
     except FAILURES as error:
         print(file=responses, flush=True)
         # The file may need a service that is down, so the next request gets a new process.
@@ -392,7 +439,3 @@ def main() -> None:
         except FAILURES as error:
             response = {"error": function.explain(error)}
         send(request, response)
-
-
-if __name__ == "__main__":
-    main()
