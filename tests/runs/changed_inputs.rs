@@ -178,6 +178,28 @@ fn a_copy_without_links_is_refused_until_a_resume_restores_them() {
 }
 
 #[test]
+fn a_run_resumes_after_a_copy_has_flattened_its_links() {
+    let bench = trained();
+    // Python's `zipfile` leaves an empty folder, and Git without links a file with the target's name.
+    let [best, latest] =
+        ["best", "latest"].map(|link| bench.path(&format!("runs/r/adapters/{link}")));
+    let target = fs::read_link(&best).unwrap();
+    fs::remove_file(&best).unwrap();
+    fs::write(&best, target.to_str().unwrap()).unwrap();
+    fs::remove_file(&latest).unwrap();
+    fs::create_dir(&latest).unwrap();
+
+    succeed(&bench, "export r --to out");
+    assert_refused(
+        &bench,
+        "sample --run r@latest hi",
+        "lacks the symbolic link",
+    );
+    succeed(&bench, "up runs/r/config.toml --resume --set run.steps=4");
+    assert!(best.is_symlink() && fs::read_link(latest).unwrap().ends_with("000004"));
+}
+
+#[test]
 fn an_export_never_replaces_what_it_is_made_from() {
     let bench = trained();
     assert_refused(

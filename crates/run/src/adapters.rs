@@ -226,16 +226,31 @@ impl AdapterWriter {
 
     /// Tools such as `rsync -r` leave out symbolic links.
     fn restore_missing_links(&mut self) -> io::Result<()> {
-        let is_missing = |link: &&str| self.folder.join(link).symlink_metadata().is_err();
-        if self.saved_steps()?.is_empty() || !links::LINKS.iter().all(is_missing) {
+        let saved = self.saved_steps()?;
+        let Some(&latest) = saved.last() else {
             return Ok(());
+        };
+        let mut missing = links::LINKS.to_vec();
+        missing.retain(|link| !self.folder.join(link).is_symlink());
+        if missing.len() == links::LINKS.len() {
+            tracing::warn!(
+                "{}: the links `best` and `latest` were missing, and now point to the run's own steps; an \
+                 adapter of `tina improve` is used only if you name it, such as improved-1",
+                self.folder.display()
+            );
         }
-        tracing::warn!(
-            "{}: the links `best` and `latest` were missing, and now point to the run's own steps; an \
-             adapter of `tina improve` is used only if you name it, such as improved-1",
-            self.folder.display()
-        );
-        self.point_to_saved(self.best)
+
+        self.best
+            .take_if(|best| !missing.is_empty() && !saved.contains(best));
+        for link in missing {
+            let step = match link {
+                "best" => self.best.unwrap_or(latest),
+                _ => latest,
+            };
+            let adapter = current_improvement(&self.folder).unwrap_or_else(|| name(step));
+            links::point(&self.folder, link, &adapter)?;
+        }
+        Ok(())
     }
 
     /// Points `latest` to the newest saved step, and `best` to the step `best` if that is saved.
@@ -272,7 +287,7 @@ impl AdapterWriter {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
+    use std::{os::unix::fs::symlink, path::Path};
 
     use super::*;
 
@@ -379,6 +394,64 @@ mod tests {
             fs::read(folder.path().join(link).join("adapter_model.safetensors")).unwrap()
         };
         assert_eq!((read("latest"), read("best")), (vec![33], vec![2]));
+    }
+
+    /// Opens a folder with the steps 1 to 3, whose links `flatten` has replaced, given the link's path
+    /// and its target. The journal says that step 2 is the best. Returns the targets of the links.
+    async fn targets_after(flatten: fn(&Path, &Path)) -> io::Result<[PathBuf; 2]> {
+        let folder = tempfile::tempdir().unwrap();
+        let open = |best| {
+            let keep = RetentionPolicy {
+                every: 1,
+                last: 1,
+                former_best: Vec::new(),
+            };
+            let metadata = AdapterMetadata::default();
+            AdapterDir::open(folder.path().into(), metadata, keep, best, |e| {
+                panic!("{e}")
+            })
+        };
+        let adapter_dir = open(Some(2))?;
+        (1..=3).for_each(|step| adapter_dir.change(save(step, vec![step as u8])));
+        adapter_dir.close().await;
+
+        let links = links::LINKS.map(|link| folder.path().join(link));
+        for link in &links {
+            let target = fs::read_link(link)?;
+            fs::remove_file(link)?;
+            flatten(link, &target);
+        }
+        open(Some(2))?.close().await;
+        Ok(links.map(|link| fs::read_link(link).unwrap()))
+    }
+
+    #[tokio::test]
+    async fn links_are_restored_however_a_copy_has_flattened_them() {
+        let ways: [fn(&Path, &Path); 7] = [
+            |_, _| {},
+            |link, _| fs::create_dir(link).unwrap(),
+            |link, _| fs::write(link, "").unwrap(),
+            |link, target| fs::write(link, target.to_str().unwrap()).unwrap(),
+            |link, target| symlink(Path::new("/gone/adapters").join(target), link).unwrap(),
+            |link, target| {
+                if link.ends_with("best") {
+                    symlink(target, link).unwrap();
+                }
+            },
+            |link, target| {
+                fs::create_dir(link).unwrap();
+                let weights = link.with_file_name(target).join(ADAPTER_WEIGHTS);
+                fs::copy(weights, link.join(ADAPTER_WEIGHTS)).unwrap();
+            },
+        ];
+        for (way, flatten) in ways.into_iter().enumerate() {
+            let targets = targets_after(flatten).await.unwrap();
+            assert_eq!(targets, ["000002", "000003"].map(PathBuf::from), "{way}");
+        }
+
+        let with_notes = targets_after(|link, _| fs::create_dir_all(link.join("notes")).unwrap());
+        let error = with_notes.await.unwrap_err().to_string();
+        assert!(error.contains("best should be a symbolic link"), "{error}");
     }
 
     #[tokio::test]

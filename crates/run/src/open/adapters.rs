@@ -11,6 +11,7 @@ use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig};
 
 use crate::{
     folder::ADAPTERS,
+    links,
     open::{Run, RunError},
     provenance::Provenance,
 };
@@ -119,7 +120,12 @@ fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
         .parse::<AdapterName>()
         .ok()
         .and_then(|name| name.folder_in(run));
-    let of_run = named.unwrap_or_else(|| adapters.join(name));
+    let mut of_run = named.unwrap_or_else(|| adapters.join(name));
+    if links::LINKS.contains(&name)
+        && let Ok(target) = links::target(&adapters, name)
+    {
+        of_run = adapters.join(target);
+    }
     // Whoever opens a path explains what is missing there, or how to convert what it has.
     let is_path = name.contains('/') || Path::new(name).join(ADAPTER_CONFIG).is_file();
     if is_path && !has_weights(&of_run) {
@@ -139,8 +145,8 @@ fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
         match &steps[..] {
             [] => format!("{run} has no adapter yet: the first one is saved after step 1"),
             steps if ["best", "latest"].contains(&name) => format!(
-                "{run} lacks the symbolic link {ADAPTERS}/{name}, as after `rsync -r`; copy the run again \
-                 with its links, or name one of the steps {steps:?} or an improved-N"
+                "{run} lacks the symbolic link {ADAPTERS}/{name}, as after `rsync -r`; restore it with \
+                 `tina up --resume`, or name one of the steps {steps:?} or an improved-N"
             ),
             steps => format!(
                 "{run} has no such adapter; the available ones are steps {steps:?}, \
