@@ -1,6 +1,12 @@
 //! Tests `tina init` from the command line, and other commands with the config that it writes.
 
-use std::{fs, process::Output};
+use std::{
+    fs::{self, File},
+    io::{Read as _, Write as _},
+    os::fd::FromRawFd as _,
+    process::{Output, Stdio},
+    ptr::null_mut,
+};
 
 use crate::fixtures::{Bench, tina};
 
@@ -222,6 +228,70 @@ fn columns_that_stay_unclear_are_asked_for_at_once() {
     fs::create_dir(bench.path("configs")).unwrap();
     printed(&run(&bench, &[&init[..], &fields].concat()));
     printed(&run(&bench, &["data", "configs/own.toml"]));
+}
+
+/// Returns the controlling side and the program's side of a new pseudo-terminal.
+#[allow(unsafe_code, reason = "the standard library has no pseudo-terminals")]
+fn pseudo_terminal() -> [File; 2] {
+    let (mut controller, mut terminal) = (0, 0);
+    // SAFETY: The first two pointers are valid for writing, and the others may be null.
+    let status = unsafe {
+        libc::openpty(
+            &raw mut controller,
+            &raw mut terminal,
+            null_mut(),
+            null_mut(),
+            null_mut(),
+        )
+    };
+    assert_eq!(status, 0);
+    // SAFETY: Both descriptors have just been opened, and nothing else owns them.
+    [controller, terminal].map(|descriptor| unsafe { File::from_raw_fd(descriptor) })
+}
+
+/// Runs `tina init` in a terminal, and types `reply` once it asks. Returns whether it succeeded.
+fn init_in_terminal(bench: &Bench, reply: &str) -> bool {
+    let [mut controller, terminal] = pseudo_terminal();
+    let mut init = tina()
+        .current_dir(bench.path(""))
+        .args(["init", "p.jsonl", "--model", "model", "--overwrite"])
+        .stdin(terminal.try_clone().unwrap())
+        .stdout(Stdio::null())
+        .stderr(terminal)
+        .spawn()
+        .unwrap();
+    let mut shown = Vec::new();
+    while !shown.ends_with(b"nothing to cancel: ") {
+        let mut byte = [0];
+        let read = controller.read_exact(&mut byte);
+        assert!(read.is_ok(), "{}", String::from_utf8_lossy(&shown));
+        shown.extend(byte);
+    }
+    writeln!(controller, "{reply}").unwrap();
+    init.wait().unwrap().success()
+}
+
+#[test]
+fn a_doubt_about_the_columns_is_a_question_in_a_terminal_and_otherwise_a_warning() {
+    let bench = Bench::new();
+    let row =
+        r#"{"question": "What is {n} times 100?", "answer": "7{n}7", "ground_truth": "{n}00"}"#;
+    write(&bench, "p.jsonl", row);
+    let has_answer = |name: &str| {
+        let config = fs::read_to_string(bench.path("p.toml")).unwrap();
+        config.contains(&format!("answer_field = {name:?}"))
+    };
+
+    assert!(!init_in_terminal(&bench, "") && !bench.path("p.toml").exists());
+    assert!(init_in_terminal(&bench, "1") && has_answer("answer"));
+    assert!(init_in_terminal(&bench, "2") && has_answer("ground_truth"));
+
+    fs::remove_file(bench.path("p.toml")).unwrap();
+    let output = run(&bench, &["init", "p.jsonl", "--model", "model"]);
+    assert!(output.status.success() && has_answer("answer"));
+    let warning = String::from_utf8_lossy(&output.stderr);
+    let command = "tina init p.jsonl --answer ground_truth --model model --overwrite";
+    assert!(warning.contains(command), "{warning}");
 }
 
 #[test]

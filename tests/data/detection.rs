@@ -44,6 +44,9 @@ enum Outcome {
     NeedsReward,
     #[serde(rename = "asks")]
     Asks,
+    /// Without a terminal, the config is written with a warning that offers other readings.
+    #[serde(rename = "warns")]
+    Warns,
     #[serde(skip)]
     Fails,
 }
@@ -91,7 +94,7 @@ impl Case {
             format!("the config has {text:?}")
         } else if outcome == Outcome::NeedsReward && config.contains("[sft]") {
             "data for a checker is an SFT target".to_owned()
-        } else if outcome == Outcome::Asks {
+        } else if matches!(outcome, Outcome::Asks | Outcome::Warns) {
             return check_offered_commands(bench, &printed);
         } else {
             return Ok(());
@@ -103,6 +106,8 @@ impl Case {
 fn outcome_of(printed: &str) -> Outcome {
     if printed.contains("Choose a reading") {
         Outcome::Asks
+    } else if printed.contains("first of these readings") {
+        Outcome::Warns
     } else if printed.contains("skipped") || printed.contains("say little") {
         Outcome::Fails
     } else if printed.contains("it needs a reward") {

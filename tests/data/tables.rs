@@ -80,7 +80,14 @@ fn question_and_answer_are_found_and_the_config_reads_the_same() {
             "t.toml",
             "--overwrite",
         ];
-        let shown = printed(&folder, &init);
+        let mut shown = printed(&folder, &init);
+        if name == "survey.csv" {
+            assert!(shown.contains("--repair extra_headers"), "{shown}");
+            shown = printed(
+                &folder,
+                &[&init[..], &["--repair", "extra_headers"]].concat(),
+            );
+        }
         for words in [fields, asked, "23 examples to train on, 7 held out"] {
             assert!(shown.contains(words), "{words}: {shown}");
         }

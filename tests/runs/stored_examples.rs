@@ -1,6 +1,6 @@
 //! Tests that a run stays on its stored examples until the user changes what they were made from.
 
-use std::{fs, os::unix::fs::MetadataExt as _, process::Command};
+use std::{fs, os::unix::fs::MetadataExt as _, path::Path, process::Command};
 
 use serde_json::Value;
 use tina_coordinator::load_config;
@@ -146,5 +146,78 @@ fn the_first_format_is_used_unless_a_setting_asks_for_other_examples() {
                 .all(|prompt| prompt.id.starts_with("stored") == is_kept),
             "{setting}"
         );
+    }
+}
+
+/// Release f375c287 wrote `repaired_examples.jsonl`, so never regenerate it. It repaired valid rows
+/// unasked: it kept the backslash of `\neq`, and removed `</s>`.
+#[test]
+fn a_run_whose_release_repaired_its_rows_keeps_them_when_it_reads_the_file_again() {
+    const DIGEST: &str = "ebbfc76f7ca20441bf54e78e55dd1776492d884eaefd9606f9123097f24a76da";
+    let bench = Bench::new();
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests");
+    let recorded = fs::read_to_string(tests.join("runs/repaired_examples.jsonl")).unwrap();
+    write_compressed(&bench, "stored.gz", &recorded);
+    fs::copy(
+        tests.join("stored/96bbb406/run.toml"),
+        bench.path("old.toml"),
+    )
+    .unwrap();
+    let row = |n| format!("{{\"question\": \"x = {n}\\neq1 = x\", \"answer\": \"{n}</s>\"}}\n");
+    fs::write(
+        bench.path("problems.jsonl"),
+        (0..8).map(row).collect::<String>(),
+    )
+    .unwrap();
+    fs::write(
+        bench.path("other.jsonl"),
+        (1..9).map(row).collect::<String>(),
+    )
+    .unwrap();
+
+    for (file, setting, is_repaired) in [
+        ("stored.gz", "run.steps=9", true),
+        ("stored.gz", "data.limit=0", true),
+        ("stored.gz", "data.prompt_template='{question}?'", true),
+        (
+            "stored.gz",
+            "reward=[{kind='external', command=['true']}]",
+            true,
+        ),
+        ("lost.gz", "run.steps=9", true),
+        ("stored.gz", "data.repairs=['spaces']", false),
+        ("stored.gz", "data.source=other.jsonl", false),
+    ] {
+        let sets = [
+            "data.held_out=2",
+            "data.limit=2",
+            "eval.suites=['./other.jsonl']",
+            setting,
+        ];
+        let config = load_config(&bench.path("old.toml"), &sets.map(str::to_owned)).unwrap();
+        let base_model =
+            open_text(&ModelSource::Folder(tests.join("stored/96bbb406/model"))).unwrap();
+        let mut model = base_model.clone();
+        let renderer = PromptRenderer::new(&config, &mut model).unwrap();
+        let earlier = EarlierExamples {
+            file: Some(&bench.path(file)),
+            digest: Some(DIGEST),
+        };
+        let data = Dataset::for_run(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
+        let data = data.with_suites(&config, &base_model).unwrap();
+
+        assert_eq!(data.suites_len(), 8);
+        for prompt in data.train().chain(data.eval_prompts(2)) {
+            assert_eq!(
+                prompt.text.contains("\\neq1"),
+                is_repaired,
+                "{file} {setting}"
+            );
+            assert_eq!(
+                prompt.reference.text().ends_with("</s>"),
+                !is_repaired,
+                "{file} {setting}"
+            );
+        }
     }
 }

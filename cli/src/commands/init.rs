@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_config::RunConfig;
+use tina_config::{Repair, RunConfig};
 use tina_coordinator::fill_unset;
 use tina_data::{Dataset, PromptRenderer, ReferenceReport, Source, SourceReport};
 use tina_detect::{Destination, Draft, Request, TargetKind, locate, run_name};
@@ -70,6 +70,9 @@ pub(crate) struct Args {
     /// Use the rows of all splits
     #[arg(long, conflicts_with = "filter")]
     all_rows: bool,
+    /// Repair for a file that is valid but damaged, as a warning names it, e.g. backslashes. May be repeated
+    #[arg(long, value_name = "NAME", value_parser = repair_name)]
+    repair: Vec<Repair>,
     /// Time to train for. A few steps are timed on this machine, and the config gets as many as fit
     /// [default: a length that suits the task]
     #[arg(long, value_name = "MINUTES", value_parser = trial::minutes)]
@@ -95,6 +98,18 @@ pub(super) fn task_name(text: &str) -> Result<TaskName, String> {
     })
 }
 
+fn repair_name(text: &str) -> Result<Repair, String> {
+    let found = Repair::ALL
+        .into_iter()
+        .find(|repair| repair.as_str() == text);
+    found.ok_or_else(|| {
+        format!(
+            "the repairs are {}",
+            Repair::ALL.map(Repair::as_str).join(", ")
+        )
+    })
+}
+
 impl Args {
     fn request(&self) -> Request {
         Request {
@@ -106,6 +121,7 @@ impl Args {
             tools: self.tools.clone(),
             reward: self.reward.clone(),
             filter: (self.all_rows || !self.filter.is_empty()).then(|| self.filter.clone()),
+            repairs: self.repair.clone(),
         }
     }
 }
@@ -140,7 +156,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
     let model_source: ModelSource = args.model.parse()?;
     // The columns are chosen first, so that a mistake in them doesn't wait for a download.
-    let found = readings::decide(args, args.request(), locate)?;
+    let (found, doubt) = readings::choose_columns(args)?;
     let mut model = tina_model::open_text(&model_source)?;
     let reward_file = reward_file::GivenRewardFile::default();
     let destination = Destination {
@@ -180,6 +196,9 @@ fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
     reward_file.describe();
     for prompt in data::first_prompts(&dataset, &model.tokenizer)? {
         println!("{prompt}");
+    }
+    if let Some(doubt) = doubt {
+        eprintln!("\n{}", readings::warning(args, &doubt));
     }
     let name = out.display();
     println!(

@@ -73,7 +73,7 @@ pub use sections::{
     AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, Backend, BadRows,
     ClusterSection, CostSection, DataSection, Decay, EnvironmentSection, EvalSection,
     ExampleSource, FrozenPolicy, Importance, ImportanceMode, KlEstimator, KlIn, LearnerSection,
-    LoraSection, LossName, ModelSection, OptimizerName, PromptStyle, RewardAggregation,
+    LoraSection, LossName, ModelSection, OptimizerName, PromptStyle, Repair, RewardAggregation,
     RolloutSection, RunSection, SamplingSection, SftSection, SourceSection, SweepSection,
     TeacherSection, Tracker, WorkerSection,
 };

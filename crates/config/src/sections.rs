@@ -157,6 +157,19 @@ choices! {
 }
 
 choices! {
+    /// A change to a dataset's valid text, which only `data.repairs` can ask for.
+    Repair {
+        Backslashes = "backslashes",
+        Quotes = "quotes",
+        Spaces = "spaces",
+        MissingValues = "missing_values",
+        ExtraHeaders = "extra_headers",
+        EndMarkers = "end_markers",
+        Literals = "literals",
+    }
+}
+
+choices! {
     /// What to do with invalid rows.
     BadRows {
         /// An invalid row is an error.
@@ -297,6 +310,9 @@ section! {
         /// What to do with invalid rows. `fail`: report the first five with file and line, and stop; `skip`: skip
         /// and count them.
         bad_rows: BadRows = BadRows::Fail;
+        /// Repairs for files that are valid, but damaged. Without them, valid text is read as it is, and a
+        /// warning names the repair that may be needed. `docs/data.md` describes each.
+        repairs: Vec<Repair> = Vec::new();
         /// Maximum number of training examples from each source, sampled with `run.seed` (the first
         /// ones if `shuffle` is false). 0: all.
         #[unit = "examples"]

@@ -4,8 +4,9 @@ use std::{collections::HashMap, fs, path::Path};
 
 use regex::regex;
 
-const LAYERS: [&str; 11] = [
+const LAYERS: [&str; 12] = [
     "error",
+    "repairs",
     "options",
     "legacy",
     "formats",

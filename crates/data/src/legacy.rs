@@ -2,18 +2,26 @@
 //!
 //! A resumed run must keep its prompts, but these releases stored only their hash. So the
 //! [`ReaderOptions`] of each are tried until the hash matches. Each is defined by what it lacks of the
-//! next one. The list is complete, because later runs store their examples.
+//! next one. Since f375c287, runs store their examples and the name of their options, with which a fork
+//! reads further rows.
 
 use serde_json::Value;
 use tina_reply::calls::{self, ToolCalls};
 
 use crate::{ReaderOptions, options::ChoiceLayouts};
 
+pub const RELEASE_F375C287: ReaderOptions = ReaderOptions {
+    // Its runs have stored this name.
+    name: "default",
+    verbatim: false,
+    ..ReaderOptions::DEFAULT
+};
+
 pub const RELEASE_96BBB406: ReaderOptions = ReaderOptions {
     name: "96bbb406",
     thought_markers: false,
     lists_in_templates: false,
-    ..ReaderOptions::DEFAULT
+    ..RELEASE_F375C287
 };
 
 pub const RELEASE_1C886022: ReaderOptions = ReaderOptions {
@@ -69,7 +77,8 @@ pub const RELEASE_B4F79BC: ReaderOptions = ReaderOptions {
 };
 
 /// The newest comes first.
-pub(crate) const RELEASES: [&ReaderOptions; 7] = [
+pub(crate) const RELEASES: [&ReaderOptions; 8] = [
+    &RELEASE_F375C287,
     &RELEASE_96BBB406,
     &RELEASE_1C886022,
     &RELEASE_1425F176,
@@ -96,7 +105,7 @@ pub(crate) fn earlier_column_readers(
     // Releases before bea0253 find the same columns as it does.
     RELEASES
         .into_iter()
-        .take(5)
+        .take(6)
         .skip(own.map_or(0, |at| at + 1))
 }
 

@@ -2,8 +2,8 @@
 //! the config. Rows flow one way through these layers, and each imports only earlier ones
 //! (`layer_tests.rs`):
 //!
-//! 1. `error`, `options` and [`legacy`] have the errors, the [`ReaderOptions`] that switch parsing
-//!    rules, and the options of earlier releases.
+//! 1. `error`, `repairs`, `options` and [`legacy`] have the errors, the [`Repairs`] that a config may
+//!    ask for, the [`ReaderOptions`] that switch parsing rules, and the options of earlier releases.
 //! 2. `formats` reads the rows of a file.
 //! 3. `conversion` converts a row to an [`Example`].
 //! 4. `sources` finds the files that a config names, and streams their examples.
@@ -21,6 +21,7 @@ mod formats;
 pub mod legacy;
 mod options;
 mod prompts;
+mod repairs;
 mod sources;
 pub mod suites;
 pub mod synthetic;
@@ -74,6 +75,7 @@ pub use prompts::{
     render::{PromptRenderer, TEMPLATE_TIME, read_chat_template},
     stored_prompts::{prompts_from_json, prompts_to_json},
 };
+pub use repairs::Repairs;
 pub use sources::{
     file::SourceFile,
     folder,
@@ -88,5 +90,7 @@ pub use tina_reply::literal;
 
 #[cfg(test)]
 mod layer_tests;
+#[cfg(test)]
+mod round_trip_tests;
 #[cfg(test)]
 mod tests;

@@ -3,10 +3,13 @@
 use std::fmt;
 
 use serde_json::Value;
+use tina_config::Repair;
 use tina_reply::{ParsedReply, calls::ToolCalls};
 
+use crate::Repairs;
+
 /// How files are parsed and rows are converted. New runs have [`ReaderOptions::DEFAULT`], which
-/// enables everything. The switches are for runs of the releases that didn't store their examples.
+/// enables everything. The switches are for runs of earlier releases that read their dataset again.
 pub struct ReaderOptions {
     /// Identifies these options in the key of the prompt cache, and in a run's stored examples.
     pub(super) name: &'static str,
@@ -51,6 +54,9 @@ pub struct ReaderOptions {
     pub(super) thought_markers: bool,
     /// A template's placeholder may name a list or an object.
     pub(super) lists_in_templates: bool,
+    /// Valid text is read as it is, except for `data.repairs`. Otherwise every repair applies, some
+    /// floats become strings, and a table of one column is split at any separator in it.
+    pub(super) verbatim: bool,
 }
 
 /// The layouts of multiple-choice rows that are recognized.
@@ -64,7 +70,7 @@ pub(crate) enum ChoiceLayouts {
 
 impl ReaderOptions {
     pub const DEFAULT: Self = Self {
-        name: "default",
+        name: "verbatim",
         csv_layouts: true,
         choices: ChoiceLayouts::All,
         find_calls: |text, tools| ParsedReply::without_prompt(text).tool_calls(tools),
@@ -86,7 +92,17 @@ impl ReaderOptions {
         reasoning: true,
         thought_markers: true,
         lists_in_templates: true,
+        verbatim: true,
     };
+
+    /// Returns the repairs that apply if the config asks for these.
+    pub(crate) fn repairs(&self, wanted: &[Repair]) -> Repairs {
+        if self.verbatim {
+            Repairs::from_list(wanted)
+        } else {
+            Repairs::ALL
+        }
+    }
 }
 
 impl Default for &ReaderOptions {

@@ -190,8 +190,59 @@ fn nothing_left_to_train_on_is_an_error_that_says_why() {
     assert_eq!(
         error,
         "nothing is left to train on: arithmetic:addmix: 270 rows; data.held_out keeps 270 examples \
-         for evaluation"
+         for evaluation, so set it below 270"
     );
+}
+
+#[test]
+fn the_error_for_an_empty_training_set_names_the_key_that_emptied_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = |name: &str, row: &dyn Fn(usize) -> String| {
+        let path = folder.path().join(name);
+        let line = |n| {
+            format!(
+                "{}\n",
+                serde_json::json!({"question": row(n), "answer": "12"})
+            )
+        };
+        std::fs::write(&path, (0..20).map(line).collect::<String>()).expect("written");
+        path.display().to_string()
+    };
+    let same = file("same.jsonl", &|_| "1 + 1".to_owned());
+    let short = file("short.jsonl", &|n| format!("{n} + 1"));
+    let long = file("long.jsonl", &|n| format!("{}{n}", "1 + ".repeat(600)));
+    let error = |data: String| {
+        let text = format!(
+            "run.name = 't'\nmodel.source = '/m'\nreward = [{{kind = 'numeric'}}]\n[data]\nheld_out = 4\n{data}"
+        );
+        let config =
+            RunConfig::parse(&text, "t.toml", folder.path(), &[], check).expect("a config");
+        build_config(&config).expect_err(&data).to_string()
+    };
+
+    let mixed = format!(
+        "sources = [{{source = {short:?}, weight = 3}}, {{source = {long:?}, weight = 1}}]"
+    );
+    assert!(!error(mixed.clone()).contains("short.jsonl"));
+    for (data, key) in [
+        (mixed, "data.max_prompt_tokens"),
+        (format!("source = {same:?}"), "data.deduplicate"),
+        (format!("source = {long:?}"), "data.max_prompt_tokens"),
+        (
+            format!("source = {short:?}\nmin_prompt_tokens = 500"),
+            "data.min_prompt_tokens",
+        ),
+        (
+            format!("source = {short:?}\nfilter = ['answer == 1']"),
+            "data.filter",
+        ),
+    ] {
+        let error = error(data);
+        assert!(
+            error.contains(key) && !error.contains("data.held_out"),
+            "{error}"
+        );
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use tina_data::{
 use tina_reward::{calls::reference_function_names, task::TaskName};
 
 use crate::{
-    DetectError, Reading, Request, TargetKind, checkers, filters,
+    DetectError, Reading, Request, TargetKind, Unsure, checkers, filters,
     ground_truth::Sources,
     guess::{self, languages::language, profile::ValueType},
     kind::Target,
@@ -66,6 +66,8 @@ pub(crate) struct Columns {
     pub(crate) notes: Vec<String>,
     /// The list in each row whose items are the examples, if the rows themselves aren't.
     pub(crate) list: Option<String>,
+    /// These columns and the others that are nearly as likely, if there are any.
+    pub(crate) doubt: Option<Unsure>,
 }
 
 impl Columns {
@@ -77,6 +79,7 @@ impl Columns {
         let mut found = Self::find(request, source, table)?;
         if request.reward.is_some() {
             found.mixed_sources = None;
+            found.doubt = None;
             found = found.for_reward(TargetKind::CheckerData, "--reward names a reward function");
         }
         if found.has_kind(&TargetKind::Tests) {
@@ -145,7 +148,10 @@ impl Columns {
             layouts::with_default_fields(table).filter(agrees),
             &request.question,
         ) {
-            (Some(found), _) => Self::from_layout(found, source, table),
+            (Some(found), _) => Self::from_layout(found, source, table).map(|found| Self {
+                doubt: guess::doubts::about_default_fields(request, table, &found),
+                ..found
+            }),
             (None, Some(question)) if !answers.is_empty() => Ok(Self::new(question, answers)),
             (None, _) => guess::columns(request, table, answers),
         };

@@ -6,7 +6,7 @@ mod text;
 
 use std::path::Path;
 
-use tina_config::scheme;
+use tina_config::{Repair, scheme};
 use tina_data::{Example, ProgressCallback};
 use tina_model_files::TextModel;
 use tina_reply::ThinkTags;
@@ -62,6 +62,7 @@ pub struct Draft {
     model: String,
     is_small_model: bool,
     source: String,
+    repairs: Vec<Repair>,
     columns: Columns,
     target: Target,
     /// The value of `data.task`.
@@ -256,6 +257,7 @@ impl Draft {
             model: from_folder_of(out, to.model_source)?,
             is_small_model: model.config.is_small(),
             source: from_folder_of(out, &request.source)?,
+            repairs: request.repairs.clone(),
             task: data.task,
             trained_on: stats.count - held_out,
             held_out,

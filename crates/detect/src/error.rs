@@ -18,7 +18,7 @@ pub enum DetectError {
 }
 
 /// A decision that is left to the user.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Unsure {
     /// What couldn't be decided.
     pub problem: String,
@@ -27,7 +27,7 @@ pub struct Unsure {
 }
 
 /// One way to read a dataset.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Reading {
     /// What the run would do, such as "train on the column label".
     pub meaning: String,

@@ -2,9 +2,11 @@
 //!
 //! `profile` describes the columns, and `names` and `languages` read their names. `targets` scores
 //! them, `roles` chooses among them, and `companions` adds those that go with the chosen ones.
-//! `features` handles tables without a text. `tests/data/corpus/` measures the weights.
+//! `features` handles tables without a text, and `doubts` finds the readings that are nearly as likely.
+//! `tests/data/corpus/` measures the weights.
 
 mod companions;
+pub(crate) mod doubts;
 mod features;
 pub(crate) mod languages;
 pub(crate) mod names;
@@ -64,12 +66,9 @@ pub(crate) fn columns(
             .iter()
             .filter_map(|path| table.column(path))
             .collect();
-        return Ok(with_inputs(
-            Columns::new(&input.path, answers),
-            input,
-            &targets,
-            table,
-        ));
+        let mut found = with_inputs(Columns::new(&input.path, answers), input, &targets, table);
+        found.doubt = doubts::about_question(request, &roles, table, &found);
+        return Ok(found);
     }
     if is_chat(input, target) {
         return Ok(Columns::new(&input.path, vec![input.path.clone()]));
@@ -188,10 +187,18 @@ fn from_roles(request: &Request, roles: &Roles<'_>, table: &Table) -> Result<Col
     let own_list = (is_examples && first.value_type != ValueType::Tags).then_some(&*input.path);
     found.list = input.enclosing_list().or(own_list).map(str::to_owned);
     // The rows of such a list are examined again, with the list's items as their columns.
-    if found.list.is_none()
-        && let Some(error) = ambiguity_error(request, roles, table, &found)
-    {
-        return Err(error);
+    if found.list.is_none() {
+        let rivals = doubts::rival_answers(roles, table, &found);
+        // Beside prompts, a column such as `difficulty` or `category` more often describes them.
+        if is_prompt(input, table) && first.name.target_weight() < features::TARGET_NAME {
+            let mut unsure = doubts::about_answer(request, &found, &rivals);
+            unsure.readings.push(Reading::with_own_reward(request));
+            return Err(DetectError::Unsure(unsure));
+        }
+        found.doubt = match rivals[..] {
+            [] => doubts::about_question(request, roles, table, &found),
+            _ => Some(doubts::about_roles(request, input, &found, &rivals)),
+        };
     }
     if states_no_task(input, first) && request.instruction.is_none() {
         let both = Request {
@@ -208,7 +215,10 @@ fn from_roles(request: &Request, roles: &Roles<'_>, table: &Table) -> Result<Col
         ];
         return Err(DetectError::unsure(problem, readings));
     }
-    if first.name.target_weight() < CLEAR_NAME && first.value_type != ValueType::Tags {
+    if found.doubt.is_none()
+        && first.name.target_weight() < CLEAR_NAME
+        && first.value_type != ValueType::Tags
+    {
         found.notes.push(GUESS_NOTE.to_owned());
     }
     Ok(found)
@@ -221,49 +231,6 @@ fn states_no_task(input: &Column, target: &Column) -> bool {
             .all(|c| c.is_ascii_digit() || " ,;.[]()".contains(c))
     };
     input.values.iter().chain(&target.values).all(is_bare)
-}
-
-/// Returns the readings of a table in which another one is about as plausible as `found`.
-fn ambiguity_error(
-    request: &Request,
-    roles: &Roles<'_>,
-    table: &Table,
-    found: &Columns,
-) -> Option<DetectError> {
-    let target = roles.targets[0];
-    let mut rivals = roles.rivals.clone();
-    // Further layers of tags get a note, and an annotator's decisions select rows.
-    let is_layer = |column: &Column| {
-        [column, target]
-            .iter()
-            .all(|column| column.value_type == ValueType::Tags)
-    };
-    rivals.retain(|column| !is_layer(column) && !column.has_decisions());
-    let mut rivals = paths(&rivals);
-    rivals.retain(|path| {
-        let is_context = found.contexts.iter().flatten().any(|own| own == path);
-        !found.answer_fields.contains(path) && !is_context && *path != found.question
-    });
-    // Beside prompts, a column such as `difficulty` or `category` more often describes them.
-    let may_describe =
-        is_prompt(roles.input, table) && target.name.target_weight() < features::TARGET_NAME;
-    if rivals.is_empty() && !may_describe {
-        return None;
-    }
-    let answers = [found.answer_option()]
-        .into_iter()
-        .chain(rivals)
-        .take(MAX_READINGS);
-    let mut readings: Vec<Reading> = answers
-        .map(|answer| Reading::with_columns(request, None, &answer))
-        .collect();
-    if may_describe {
-        readings.push(Reading::with_own_reward(request));
-    }
-    Some(DetectError::unsure(
-        "can't tell which column has the answer".to_owned(),
-        readings,
-    ))
 }
 
 /// Adds the other columns that the target depends on to the prompt.

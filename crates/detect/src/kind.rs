@@ -174,7 +174,7 @@ pub(crate) fn from_sample(
         return Ok(Some(Target::new(TargetKind::Text, &reason)));
     }
     let files = source.files()?;
-    let rows = first_rows(source, SAMPLE_ROWS)?.rows;
+    let rows = first_rows(source, format.repairs, SAMPLE_ROWS)?.rows;
     let first = &rows[..rows.len().min(LAYOUT_ROWS)];
     let mut format = format.clone();
     if columns.has_references {

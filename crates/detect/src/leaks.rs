@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Words in the names of columns from which the model is meant to pick the answer.
-const CHOICES: &str = "option choice candidate ending";
+pub(crate) const CHOICES: &str = "option choice candidate ending";
 /// With fewer rows for each label, two columns may agree by chance.
 const MIN_ROWS_PER_LABEL: usize = 10;
 

@@ -12,7 +12,8 @@
 //! 4. [`Draft`] chooses the settings, with `schedule` and `recipe` for supervised fine-tuning (SFT),
 //!    `prompts` for the template and `rewards` for the rewards, and renders the config.
 //!
-//! If a dataset has several plausible readings, detection stops with [`Unsure`].
+//! If a second reading of the columns is nearly as likely as the best, [`Located::doubt`] has both. If
+//! no reading is safe to go on with, detection stops with [`Unsure`].
 
 mod checkers;
 mod columns;
@@ -37,6 +38,7 @@ mod survey;
 mod table;
 mod traces;
 
+use tina_config::Repair;
 use tina_reward::task::TaskName;
 
 pub use self::{
@@ -64,4 +66,6 @@ pub struct Request {
     pub reward: Option<String>,
     /// The conditions for the rows to train on. An empty list selects all rows.
     pub filter: Option<Vec<String>>,
+    /// The value of `data.repairs`.
+    pub repairs: Vec<Repair>,
 }

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use tina_config::BadRows;
 use tina_data::{
-    Example, Source, SourceFile, can_explode, first_names, read_examples, visible_sheets,
+    Example, Repairs, Source, SourceFile, can_explode, first_names, read_examples, visible_sheets,
 };
 use tina_reward::task::TaskName;
 
 use crate::{
-    DetectError, Request,
+    DetectError, Request, Unsure,
     columns::Columns,
     examples,
     splits::training_split,
@@ -72,7 +72,7 @@ pub fn locate(request: &Request) -> Result<Located, DetectError> {
 impl Located {
     fn new(request: Request) -> Result<Self, DetectError> {
         let source: Source = request.source.parse()?;
-        let mut table = Table::read(&source)?;
+        let mut table = Table::read(&source, Repairs::from_list(&request.repairs))?;
         let mut columns = traces::detect_columns(&request, &source, &mut table);
         // A warning about the file often says why a column is missing.
         if let Err(DetectError::Unsure(unsure)) = &mut columns {
@@ -93,6 +93,12 @@ impl Located {
         &self.request
     }
 
+    /// Returns the readings of the columns if another is nearly as likely as the chosen one, which is
+    /// the first.
+    pub fn doubt(&self) -> Option<&Unsure> {
+        self.columns.doubt.as_ref()
+    }
+
     /// Returns the fields of the question and of the answer.
     pub fn fields(&self) -> [&str; 2] {
         [&self.columns.question, &self.columns.answer]
@@ -110,7 +116,7 @@ fn sheet_after_cover(workbook: &str) -> Option<(String, String)> {
     let count_rows = |sheet: &str| {
         let source = format!("{workbook}#{sheet}").parse().ok()?;
         Some(
-            first_rows(&source, COVER_RATIO * MAX_COVER_ROWS)
+            first_rows(&source, Repairs::NONE, COVER_RATIO * MAX_COVER_ROWS)
                 .ok()?
                 .rows
                 .len(),

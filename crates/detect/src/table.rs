@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use tina_data::{
-    Fields, FirstRows, Source, first_rows_up_to,
+    Fields, FirstRows, Repairs, Source, first_rows_up_to,
     looks::mostly,
     parsed,
     rows::{Row, field},
@@ -33,8 +33,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn read(source: &Source) -> Result<Self, DetectError> {
-        let FirstRows { rows, warnings } = first_rows(source, READ_ROWS)?;
+    pub(crate) fn read(source: &Source, repairs: Repairs) -> Result<Self, DetectError> {
+        let FirstRows { rows, warnings } = first_rows(source, repairs, READ_ROWS)?;
         let first = rows[..rows.len().min(LAYOUT_ROWS)].to_vec();
         let every = rows.len().div_ceil(EXAMINED_ROWS).max(1);
         // An odd distance doesn't pick just one of two labels that take turns.
@@ -92,8 +92,12 @@ impl Table {
 
 /// Returns up to `count` of the dataset's first rows. If only a few of them have a huge cell, those
 /// are left out, because they would dominate both the statistics and the time to compute them.
-pub(crate) fn first_rows(source: &Source, count: usize) -> Result<FirstRows, DetectError> {
-    let mut first = first_rows_up_to(&source.files()?, count)?;
+pub(crate) fn first_rows(
+    source: &Source,
+    repairs: Repairs,
+    count: usize,
+) -> Result<FirstRows, DetectError> {
+    let mut first = first_rows_up_to(&source.files()?, repairs, count)?;
     let is_usual = |row: &Row| !row.values().any(has_huge_text);
     if 2 * first.rows.iter().filter(|row| is_usual(row)).count() > first.rows.len() {
         first.rows.retain(is_usual);

@@ -1,13 +1,42 @@
 //! Lets the user choose among the plausible readings of a dataset: by a question in a terminal, and
-//! otherwise by an error with the command for each.
+//! otherwise by a warning or an error with the command for each.
 
 use std::io::{self, BufRead, IsTerminal as _};
 
 use tina_base::shell::argument;
-use tina_detect::{DetectError, Reading, Request};
+use tina_detect::{DetectError, Located, Reading, Request, Unsure, locate};
 
 use super::{Args, MODEL};
 use crate::Failure;
+
+/// Chooses the columns. Also returns the doubt about them, if there is no terminal to settle it.
+pub(super) fn choose_columns(args: &Args) -> Result<(Located, Option<Unsure>), Failure> {
+    let mut found = decide(args, args.request(), locate)?;
+    while let Some(mut doubt) = found.doubt().cloned() {
+        if !has_terminal() {
+            return Ok((found, Some(doubt)));
+        }
+        match ask(args, &doubt)? {
+            0 => break,
+            index => found = decide(args, doubt.readings.swap_remove(index).request, locate)?,
+        }
+    }
+    Ok((found, None))
+}
+
+/// Returns the warning for a config that was written with the first of several readings.
+pub(super) fn warning(args: &Args, doubt: &Unsure) -> String {
+    let again = Args {
+        overwrite: true,
+        ..args.clone()
+    };
+    format!(
+        "warning: {}: {}. The config has the first of these readings:{}",
+        args.problems,
+        doubt.problem,
+        list(&again, &doubt.readings)
+    )
+}
 
 /// Calls `detect` until it is sure, each time with the reading that the user has chosen.
 pub(super) fn decide<T>(
@@ -20,19 +49,34 @@ pub(super) fn decide<T>(
             Err(DetectError::Unsure(unsure)) => unsure,
             result => return Ok(result?),
         };
-        let problem = format!("{}: {}", args.problems, unsure.problem);
-        let list = list(args, &unsure.readings);
-        if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-            return Err(
-                format!("{problem}. Choose a reading, or name other columns:{list}").into(),
-            );
+        if !has_terminal() {
+            return Err(format!(
+                "{}: {}. Choose a reading, or name other columns:{}",
+                args.problems,
+                unsure.problem,
+                list(args, &unsure.readings)
+            )
+            .into());
         }
-        eprintln!("{problem}.{list}");
-        match read_choice(io::stdin().lock(), unsure.readings.len()) {
-            Some(index) => request = unsure.readings.swap_remove(index).request,
-            None => return Err("no reading was chosen, so no config was written".into()),
-        }
+        let index = ask(args, &unsure)?;
+        request = unsure.readings.swap_remove(index).request;
     }
+}
+
+fn has_terminal() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Returns the index of the reading that the user chooses.
+fn ask(args: &Args, unsure: &Unsure) -> Result<usize, Failure> {
+    eprintln!(
+        "{}: {}.{}",
+        args.problems,
+        unsure.problem,
+        list(args, &unsure.readings)
+    );
+    let choice = read_choice(io::stdin().lock(), unsure.readings.len());
+    choice.ok_or_else(|| "no reading was chosen, so no config was written".into())
 }
 
 fn list(args: &Args, readings: &[Reading]) -> String {
@@ -70,6 +114,8 @@ fn command(args: &Args, request: &Request) -> String {
     ];
     let conditions = request.filter.iter().flatten();
     options.extend(conditions.map(|condition| ("--filter", Some(condition.clone()))));
+    let repairs = request.repairs.iter();
+    options.extend(repairs.map(|repair| ("--repair", Some(repair.as_str().to_owned()))));
     options.extend([
         ("--instruction", request.instruction.clone()),
         ("--tools", request.tools.clone()),

@@ -12,6 +12,7 @@ use tina_data::{
     ToolList,
     synthetic::{GenerationTask, Price, SyntheticDataGenerator},
 };
+use tina_detect::DetectError;
 use tina_http_client::openai::OpenAiServer;
 use tina_results::words;
 
@@ -134,12 +135,21 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         tools,
         question,
         answer,
+        // The generated file is undamaged.
+        repair: Vec::new(),
         ..args.clone()
     })
 }
 
 fn task_from_rows(args: &Args) -> Result<GenerationTask, Failure> {
-    let found = readings::decide(args, args.request(), tina_detect::locate)?;
+    // Generating examples costs money, so a doubt must be settled first.
+    let found = readings::decide(args, args.request(), |request| {
+        let found = tina_detect::locate(request)?;
+        match found.doubt() {
+            Some(doubt) => Err(DetectError::Unsure(doubt.clone())),
+            None => Ok(found),
+        }
+    })?;
     let problems = found.examples()?;
     if problems.is_empty() {
         let file = &args.problems;

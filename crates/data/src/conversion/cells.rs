@@ -1,9 +1,11 @@
 //! Reads cells that hold a text as tokens or sentences, or a structure as a text.
 
 use serde_json::Value;
-use tina_reward::task::join_tokens;
+use tina_config::Repair;
+use tina_reward::task::{TaskName, join_tokens};
 
 use crate::{
+    RowFormat,
     formats::{field_names::normalize_name, object::cell},
     looks::mostly,
     rows::{Row, field, question, text},
@@ -46,6 +48,19 @@ pub fn input_text(row: &Row, name: &str) -> Option<String> {
         .or_else(|| sentences(&value))
         .or_else(|| question(&value))
         .or_else(|| is_filled.then(|| value.to_string()))
+}
+
+/// Like [`input_text`], but a string stays as it is, unless something says that it holds a list: its
+/// column's name, a task that tags tokens, or `data.repairs`.
+pub(crate) fn prompt_text(row: &Row, name: &str, format: &RowFormat) -> Option<String> {
+    let may_hold_list = format.repairs.has(Repair::Literals)
+        || format.task == Some(TaskName::Entities)
+        || TOKEN_FIELDS.contains(&&*normalize_name(name));
+    let value = field(row, name)?;
+    if value.is_string() && !may_hold_list {
+        return question(&value);
+    }
+    input_text(row, name)
 }
 
 /// Joins a text that a dataset stores as a list of sentences.

@@ -3,6 +3,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use serde_json::Value;
+use tina_config::Repair;
 use tina_grammar::Grammar;
 use tina_model_files::{ChatMessage, ChatRole};
 use tina_reward::{
@@ -11,7 +12,7 @@ use tina_reward::{
 };
 
 use super::{
-    cells::input_text,
+    cells::prompt_text,
     choices::{ChoiceAnswer, Choices},
     markup,
     speakers::dialogue_messages,
@@ -181,28 +182,33 @@ fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
 /// Reads the question with its context, and the messages before it.
 fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, String> {
     if !format.question_fields.is_empty() {
-        let question = named_values(row, &format.question_fields)?;
-        return format.parts.add_to(
-            Conversation::from_question(question),
-            row,
-            format.task,
-            format.options,
-        );
+        let question = named_values(row, format)?;
+        return format
+            .parts
+            .add_to(Conversation::from_question(question), row, format);
     }
     let key = "data.question_field";
     let name = &format.question_field;
     let base = required(row, name, key, |value| match conversation(value, format) {
         Some(conversation) => conversation.map(Some),
-        None if format.task.is_some() => Ok(input_text(row, name).map(Conversation::from_question)),
+        None if format.task.is_some() => {
+            Ok(prompt_text(row, name, format).map(Conversation::from_question))
+        }
         None => Ok(question(value).map(Conversation::from_question)),
     })?;
-    format.parts.add_to(base, row, format.task, format.options)
+    format.parts.add_to(base, row, format)
 }
 
-/// Writes each of these fields as a line `name: value`. Tables often have missing values, so empty
+/// Writes each of the question's fields as a line `name: value`. Tables often have missing values, so empty
 /// fields are left out.
-fn named_values(row: &Row, names: &[String]) -> Result<String, String> {
-    let line = |name: &String| Some(format!("{name}: {}", input_text(row, name)?.trim()));
+fn named_values(row: &Row, format: &RowFormat) -> Result<String, String> {
+    let names = &format.question_fields;
+    let line = |name: &String| {
+        Some(format!(
+            "{name}: {}",
+            prompt_text(row, name, format)?.trim()
+        ))
+    };
     let lines: Vec<String> = names.iter().filter_map(line).collect();
     if lines.is_empty() {
         return Err(format!(
@@ -411,6 +417,7 @@ fn written_by_task(
             [] => texts.clone().unwrap_or_default(),
             _ => Vec::new(),
         };
+        let value = target::unparsed(row, format).unwrap_or(value);
         let raw = target::raw(row, format, value, plain, input);
         task.task().write_target(&raw).map_err(|message| {
             match (&texts, &format.answer_fields[..]) {
@@ -435,15 +442,18 @@ fn written_by_task(
 }
 
 /// Unpacks SQuAD-style answers that are stored as a serialized object, and strips trailing
-/// end-of-text tokens.
+/// end-of-text tokens. Both need `data.repairs`, unless the object has SQuAD's offsets.
 fn spelt_out(answers: Vec<String>, format: &RowFormat) -> Vec<String> {
     let object = match &answers[..] {
         [one] if one.starts_with('{') && format.options.serialized_cells => cell(one),
         _ => None,
     };
+    let object = object.filter(|object| {
+        format.repairs.has(Repair::Literals) || object.get("answer_start").is_some()
+    });
     let texts = object.and_then(|object| answers_as(object.get("text")?, format.options));
     let mut texts = texts.unwrap_or(answers);
-    if format.options.structured_answers {
+    if format.options.structured_answers && format.repairs.has(Repair::EndMarkers) {
         for text in &mut texts {
             text.truncate(markup::without_ending(text).len());
         }

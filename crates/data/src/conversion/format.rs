@@ -9,7 +9,7 @@ use super::{
     tools::ToolReader,
 };
 use crate::{
-    Filter, PromptTemplate, ReaderOptions, RowReward, formats::field_names::IDS, rows::Row,
+    Filter, PromptTemplate, ReaderOptions, Repairs, RowReward, formats::field_names::IDS, rows::Row,
 };
 
 /// Selects the fields of a row, the templates that build the prompt from them, and the row filters.
@@ -44,6 +44,7 @@ pub struct RowFormat {
     /// message. They are detected from the first rows.
     pub parts: Parts,
     pub options: &'static ReaderOptions,
+    pub repairs: Repairs,
     /// Whether a chat template is applied. If so, questions that already contain chat markup are
     /// first parsed back into messages.
     pub is_chat: bool,
@@ -95,6 +96,7 @@ impl Default for RowFormat {
             tools: None,
             parts: Parts::default(),
             options: &ReaderOptions::DEFAULT,
+            repairs: Repairs::NONE,
             is_chat: true,
             needs_answer: true,
             rewards: Vec::new(),

@@ -3,11 +3,10 @@
 
 use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
-use tina_reward::task::TaskName;
 
-use super::cells::{input_text, tokens};
+use super::cells::{prompt_text, tokens};
 use crate::{
-    ReaderOptions,
+    RowFormat,
     formats::conversation::{Conversation, history},
     rows::{Row, field, text},
 };
@@ -51,8 +50,7 @@ impl Parts {
         &self,
         mut conversation: Conversation,
         row: &Row,
-        task: Option<TaskName>,
-        options: &ReaderOptions,
+        format: &RowFormat,
     ) -> Result<Conversation, String> {
         if let Some(place) = self.find_media(row, &conversation.question) {
             return Err(format!(
@@ -63,7 +61,7 @@ impl Parts {
         let mut texts = Vec::new();
         for name in &self.contexts {
             // Some datasets already include the context in the question.
-            if let Some(text) = field_text(row, name, task)
+            if let Some(text) = field_text(row, name, format)
                 && !conversation.question.contains(text.trim())
             {
                 texts.push(text);
@@ -71,7 +69,7 @@ impl Parts {
         }
         texts.push(conversation.question);
         if let Some(name) = &self.input {
-            texts.extend(field_text(row, name, task));
+            texts.extend(field_text(row, name, format));
         }
         conversation.question = texts.join("\n\n");
 
@@ -79,14 +77,14 @@ impl Parts {
         let has_system = first.is_some_and(|turn| turn.role == ChatRole::System);
         if let Some(name) = &self.history
             && let Some(value) = row.get(name)
-            && let Some(turns) = history(value, options)
+            && let Some(turns) = history(value, format.options)
         {
             let at = usize::from(has_system);
             conversation.earlier.splice(at..at, turns);
         }
         if !has_system
             && let Some(name) = &self.system
-            && let Some(system) = field_text(row, name, task)
+            && let Some(system) = field_text(row, name, format)
         {
             conversation.earlier.insert(0, ChatMessage::system(system));
         }
@@ -108,13 +106,13 @@ impl Parts {
 }
 
 /// Returns a field as text for the prompt. A task also accepts lists of tokens, and structures.
-fn field_text(row: &Row, name: &str, task: Option<TaskName>) -> Option<String> {
-    if task.is_some() && tokens(row, name).is_some() {
-        return input_text(row, name);
+fn field_text(row: &Row, name: &str, format: &RowFormat) -> Option<String> {
+    if format.task.is_some() && tokens(row, name).is_some() {
+        return prompt_text(row, name, format);
     }
     let plain = context(&*field(row, name)?);
-    if task.is_some() && plain.is_none() {
-        return input_text(row, name);
+    if format.task.is_some() && plain.is_none() {
+        return prompt_text(row, name, format);
     }
     plain
 }

@@ -1,6 +1,7 @@
 //! Reads a row's target in the form that [`tina_reward::task`] examines and writes.
 
 use serde_json::{Map, Value};
+use tina_config::Repair;
 use tina_reward::task::{RawTarget, TaskName};
 
 use super::cells::{parsed, tokens};
@@ -33,6 +34,18 @@ pub(crate) fn value<'a>(row: &Row, format: &'a RowFormat) -> Result<Value, &'a s
         Value::Array(items) => items.into_iter().map(name).collect(),
         value => name(value),
     })
+}
+
+/// Returns the target if it is a string that its task takes as it is, although it may look like a list.
+pub(crate) fn unparsed(row: &Row, format: &RowFormat) -> Option<Value> {
+    let is_plain = format.task == Some(TaskName::Answer) && format.answer_fields.is_empty();
+    if !is_plain || format.repairs.has(Repair::Literals) {
+        return None;
+    }
+    let value = field(row, &format.answer_field)?;
+    let text = value.as_str()?;
+    // SQuAD's object has no answers if the question is unanswerable.
+    (!text.contains("answer_start")).then(|| text.into())
 }
 
 /// Returns the reasoning of a target that is a message, unless it is written in the message's text.

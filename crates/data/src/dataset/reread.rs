@@ -18,11 +18,26 @@ impl Dataset {
         note: &ProgressCallback<'_>,
         begun_with: Option<&str>,
     ) -> Result<Self, DataError> {
+        Self::read_again_as(config, renderer, note, begun_with, &ReaderOptions::DEFAULT)
+    }
+
+    /// Like [`Self::read_again`], but with `options` in place of the current rules.
+    pub(super) fn read_again_as(
+        config: &RunConfig,
+        renderer: &PromptRenderer<'_>,
+        note: &ProgressCallback<'_>,
+        begun_with: Option<&str>,
+        options: &'static ReaderOptions,
+    ) -> Result<Self, DataError> {
         let read = |options| Self::read(config, renderer, options, note);
-        let current = read(&ReaderOptions::DEFAULT);
+        let current = read(options);
         let is_same = |data: &Self| begun_with == Some(&data.digest());
         if begun_with.is_none() || current.as_ref().is_ok_and(is_same) {
             return current;
+        }
+        // The earlier rules repair everything, and so would override the repairs that a fork chooses.
+        if !config.data.repairs.is_empty() {
+            return current.map_err(with_advice_if_moved);
         }
         match RELEASES.into_iter().flat_map(read).find(is_same) {
             Some(data) => Ok(data),

@@ -37,7 +37,8 @@ impl SftPrompts {
         report.train = prompts.len();
         if prompts.is_empty() {
             return Err(DataError::Other(format!(
-                "sft.source: nothing is left to train on ({report})"
+                "sft.source: nothing is left to train on: {}",
+                report.losses(config)
             )));
         }
         Ok(Self {

@@ -1,5 +1,6 @@
 //! Repairs unescaped backslashes in hand-written JSON. Without this, `"\frac{1}{2}"` would parse as
-//! a form feed followed by `rac{1}{2}`.
+//! a form feed followed by `rac{1}{2}`. That is valid JSON, so the repair applies unasked only to a row
+//! that doesn't parse.
 
 use std::borrow::Cow;
 
@@ -38,6 +39,37 @@ pub(crate) fn escape_backslashes(text: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
+/// Returns whether valid JSON has an escape that was probably meant as a LaTeX command. Code has
+/// lines that start with `eq` or `mid`, so a line break or an indentation counts only in a formula.
+pub(crate) fn looks_like_latex(text: &[u8]) -> bool {
+    let mut is_in_formula = false;
+    let mut is_indenting = false;
+    let mut at = 0;
+    while let Some(skipped) = memchr::memchr3(b'\\', b'$', b'"', &text[at..]) {
+        let mark = at + skipped;
+        at = mark + 1;
+        is_indenting &= text[mark - skipped..mark].iter().all(|byte| *byte == b' ');
+        if text[mark] != b'\\' {
+            is_in_formula = text[mark] == b'$' && !is_in_formula;
+            is_indenting = text[mark] == b'"';
+            continue;
+        }
+
+        let Some((&letter, rest)) = text[at..].split_first() else {
+            break;
+        };
+        at += 1;
+        is_indenting = letter == b'n' || letter == b't' && is_indenting;
+        // An answer such as `\text{yes}` starts its string.
+        let word = rest.iter().take_while(|byte| byte.is_ascii_alphabetic());
+        let has_argument = rest.get(word.count()) == Some(&b'{');
+        if (is_in_formula || has_argument || !is_indenting) && is_literal_backslash(letter, rest) {
+            return true;
+        }
+    }
+    false
+}
+
 /// Returns whether the backslash before `letter` is literal. `rest` is the text after `letter`.
 fn is_literal_backslash(letter: u8, rest: &[u8]) -> bool {
     match letter {
@@ -57,6 +89,26 @@ fn is_literal_backslash(letter: u8, rest: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn latex_is_suspected_and_code_is_not() {
+        for text in [
+            r#""\frac12""#,
+            r#""2 \times 3""#,
+            r#""$a \neq b$""#,
+            r#""\text{no}""#,
+        ] {
+            assert!(looks_like_latex(text.as_bytes()), "{text}");
+        }
+        for text in [
+            r#""x = 2\neq1 = x + 1\nmid = 3""#,
+            r#""if a:\n\t\text = 1""#,
+            r#"["$5", "a\nmid"]"#,
+            r#""$\\frac12 \\neq 1$\nmid""#,
+        ] {
+            assert!(!looks_like_latex(text.as_bytes()), "{text}");
+        }
+    }
 
     #[test]
     fn only_backslashes_that_stand_for_themselves_are_doubled() {

@@ -275,7 +275,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(name);
         std::fs::write(&path, text).unwrap();
-        let rows = SourceFile::Local(path).rows_as(&[], &FileReading::new(options))?;
+        let rows = SourceFile::Local(path)
+            .rows_as(&[], &FileReading::new(options, options.repairs(&[])))?;
         let rows = rows.map(|row| row.unwrap().parse());
         Ok(rows
             .map(|(line, row)| (line, row.map(Value::Object)))

@@ -1,17 +1,23 @@
-//! Reads CSV and TSV files. `records` splits the text into cells, and `layout` finds the header
-//! row.
+//! Reads CSV and TSV files. `records` splits the text into cells, by the rules of `standard` if it
+//! keeps to them, and `layout` finds the header row.
 
 mod layout;
 mod legacy;
 mod records;
+mod standard;
 
 use std::io::BufRead as _;
 
 use csv::{ByteRecord, StringRecord};
 use serde_json::Value;
+use tina_config::Repair;
 
-use self::{layout::TableLayout, records::Records};
+use self::{
+    layout::TableLayout,
+    records::{Records, trimmed},
+};
 use super::{
+    cell_repairs::{check_spaces, repair_missing_values},
     file_names::extension,
     headings,
     reading::FileReading,
@@ -30,11 +36,6 @@ pub(crate) const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Number of leading rows that are searched for the header.
 pub(crate) const HEADER_SEARCH_ROWS: usize = 10;
 
-/// Markers that spreadsheets and pandas write for missing values.
-const NO_VALUES: [&[u8]; 8] = [
-    b"#N/A", b"#DIV/0!", b"#NAME?", b"#NULL!", b"#NUM!", b"#REF!", b"#VALUE!", b"NaN",
-];
-
 /// Reads a table row by row and skips empty rows. Rows are numbered from 1 as in a spreadsheet,
 /// including any lines above the header. `name` is used in error messages.
 pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
@@ -52,28 +53,56 @@ pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
         }
         None => (SEPARATORS.to_vec(), 0),
     };
-    let layout = TableLayout::detect(&start[skipped..], &separators, how.options);
+    let layout = TableLayout::detect(&start[skipped..], &separators, how);
     input.consume(skipped);
     if layout.has_headings {
         how.warn(headings::warning(layout.above + 2, layout.above + 1));
     }
-    let records = Records::new(input, layout.dialect, how.doubtful_line.clone());
+    let records = Records::new(input, layout.dialect, how.clone());
     let records = records.enumerate().skip(layout.first_data);
+    let reading = how.clone();
     let rows = Box::new(records.filter_map(move |(index, record)| match record {
-        Ok((_, record)) if is_nothing(&record) || is_repeated(&layout.names, &record) => None,
-        Ok((_, record)) => {
-            let number = layout.above + index - layout.first + 1;
-            Some(Ok(RawRow::ready(
-                number,
-                row(&layout.names_for(&record), &record),
-            )))
-        }
+        Ok((_, record)) => data_row(&record, index, &layout, &reading).map(Ok),
         Err(error) => Some(Err(unreadable(error))),
     }));
     if how.options.more_table_layouts {
         return token_rows::rows(rows);
     }
     Ok(rows)
+}
+
+/// Converts the record with this index. Returns `None` if it has no data.
+fn data_row(
+    written: &ByteRecord,
+    index: usize,
+    layout: &TableLayout,
+    how: &FileReading,
+) -> Option<RawRow> {
+    let number = layout.above + index - layout.first + 1;
+    let record = trimmed(written);
+    let is_fence =
+        is_nothing(&record) && (record.len() < layout.names.len() || !how.options.verbatim);
+    let is_markdown_rule =
+        layout.dialect.separator == b'|' && index == layout.first_data && is_rule(&record);
+    if record.iter().all(<[u8]>::is_empty) || is_fence || is_markdown_rule {
+        return None;
+    }
+    // Concatenated files repeat the header.
+    let is_header = index < layout.first_data + layout.explanations
+        || *layout.names.as_byte_record() == record
+        || is_rule(&record);
+    if is_header && how.may_repair(Repair::ExtraHeaders, number) {
+        return None;
+    }
+
+    let is_single_quoted = |cell| layout.dialect.within_single_quotes(cell).is_some();
+    if record.iter().any(is_single_quoted) {
+        how.suspect(Repair::Quotes, number);
+    }
+    let trims = layout.is_padded || how.repairs.has(Repair::Spaces);
+    let record = if trims { &record } else { written };
+    let row = row(&layout.names_for(record), record, number, how);
+    Some(RawRow::ready(number, row))
 }
 
 /// Returns whether a file looks like CSV or TSV, for files whose extension doesn't say so. The text
@@ -108,17 +137,21 @@ pub(crate) fn is_nothing(record: &ByteRecord) -> bool {
     record.iter().all(|cell| cell.is_empty() || cell == b"```")
 }
 
-/// Returns whether a row is a repeated header (from concatenated files) or a Markdown header rule.
-fn is_repeated(names: &StringRecord, record: &ByteRecord) -> bool {
-    let is_line = |cell: &[u8]| cell.iter().all(|byte| b"-:".contains(byte));
-    names.as_byte_record() == record || record.iter().all(is_line)
+/// Returns whether a row is like the line below the header of a Markdown table.
+fn is_rule(record: &ByteRecord) -> bool {
+    record.iter().flatten().all(|byte| b"-:".contains(byte))
 }
 
-pub(crate) fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
+fn row(
+    header: &StringRecord,
+    record: &ByteRecord,
+    number: usize,
+    how: &FileReading,
+) -> Result<Row, String> {
     let is_beyond = record
         .iter()
         .skip(header.len())
-        .any(|cell| !cell.is_empty());
+        .any(|cell| !cell.trim_ascii().is_empty());
     if is_beyond {
         return Err(format!(
             "the row has {} columns, but the header has {}; put double quotes around values that \
@@ -130,14 +163,11 @@ pub(crate) fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, Str
     let mut row = Row::with_capacity(header.len());
     for (name, cell) in header.iter().zip(record) {
         if !name.is_empty() && !row.contains_key(name) {
-            let value = if NO_VALUES.contains(&cell) {
-                Value::Null
-            } else {
-                Value::from(checked(cell)?)
-            };
-            row.insert(name.to_owned(), value);
+            row.insert(name.to_owned(), checked(cell)?.into());
         }
     }
+    check_spaces(row.values().filter_map(Value::as_str), number, how);
+    repair_missing_values(&mut row, number, how);
     Ok(row)
 }
 
@@ -149,8 +179,12 @@ mod tests {
     type Read = Vec<(usize, Result<String, String>)>;
 
     fn read_as(text: &str, options: &'static ReaderOptions) -> Read {
+        read_repaired(text, options, &[])
+    }
+
+    fn read_repaired(text: &str, options: &'static ReaderOptions, repairs: &[Repair]) -> Read {
         let input = utf8(std::io::Cursor::new(text.to_owned().into_bytes())).unwrap();
-        let how = FileReading::new(options);
+        let how = FileReading::new(options, options.repairs(repairs));
         let rows = rows(input, "p.csv", &how).unwrap();
         rows.map(|row| {
             let (line, row) = row.unwrap().parse();
@@ -188,7 +222,8 @@ mod tests {
 
     /// Returns the header followed by the cells of each row.
     fn cells(text: &str) -> Vec<Vec<String>> {
-        let rows = read_as(text, &ReaderOptions::DEFAULT).into_iter();
+        let rows =
+            read_repaired(text, &ReaderOptions::DEFAULT, &[Repair::ExtraHeaders]).into_iter();
         let rows = rows.map(|(_, row)| crate::object(&row.unwrap()).unwrap());
         let rows: Vec<Row> = rows.collect();
         let names = rows[0].keys().cloned().collect();
@@ -245,7 +280,10 @@ mod tests {
             assert_eq!(read(&table), [row(4, "a", "b")], "{table}");
         }
         assert_eq!(read("question\na\nb,c\n")[0].0, 2);
-        let row = read("question,answer\na,#DIV/0!\n")[0].1.clone();
+        let text = "question,answer\na,#DIV/0!\n";
+        let row = read_repaired(text, &ReaderOptions::DEFAULT, &[Repair::MissingValues])[0]
+            .1
+            .clone();
         assert_eq!(row.unwrap(), r#"{"question":"a","answer":null}"#);
         let error = read("question,answer\n1, 2 or 3?,3\n")[0].1.clone();
         assert!(error.unwrap_err().contains("double quotes"));

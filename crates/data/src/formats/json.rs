@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{
     conversation::is_turn,
     field_names::is_question,
-    object::{exact, object_of_line},
+    object::{exact, object_of_line_as},
     reading::FileReading,
     tables,
     text::{Text, checked, is_blank},
@@ -65,13 +65,13 @@ pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
         if is_list || is_alone || !last.is_some_and(is_whole) {
             let text = start[filled[0].start..].trim_ascii_end();
             let text = text.strip_suffix(b"```").unwrap_or(text);
-            return document(text.to_vec(), name, how.options);
+            return document(text.to_vec(), name, how);
         }
     }
     let input = BufReader::new(Box::new(Cursor::new(start).chain(input)) as Box<_>);
-    let options = how.options;
+    let how = how.clone();
     Ok(from_lines(input, name, move |number, line| {
-        RawRow::json(number, line, options)
+        RawRow::json(number, line, &how)
     }))
 }
 
@@ -82,7 +82,8 @@ fn is_whole(text: &[u8]) -> bool {
 }
 
 /// Reads the rows of a JSON document.
-fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Result<Rows, DataError> {
+fn document(text: Vec<u8>, name: &str, how: &FileReading) -> Result<Rows, DataError> {
+    let options = how.options;
     let outer = values(&text, 0..text.len());
     let mut rows = Vec::new();
     if let [root] = &outer[..] {
@@ -93,7 +94,7 @@ fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Resul
             for row in child_ranges(&text, &list) {
                 rows.push(unwrap_viewer_row(&text, &row).unwrap_or(row));
             }
-        } else if let Ok(object) = object_of_line(&text[root.clone()])
+        } else if let Ok(object) = object_of_line_as(&text[root.clone()], options)
             && let Some(table) = tables::rows(&object, options)
         {
             return Ok(table);
@@ -107,8 +108,9 @@ fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Resul
     }
 
     let rows = rows.into_iter().enumerate();
+    let how = how.clone();
     Ok(Box::new(rows.map(move |(index, row)| {
-        Ok(RawRow::json(index + 1, text[row].to_vec(), options))
+        Ok(RawRow::json(index + 1, text[row].to_vec(), &how))
     })))
 }
 

@@ -11,6 +11,8 @@ use std::{
     sync::atomic::Ordering,
 };
 
+use tina_config::Repair;
+
 use super::{
     file_names::{extension, is_rows, is_test, is_training, name},
     reading::FileReading,
@@ -155,8 +157,15 @@ pub(crate) fn read_text(
 ) -> Result<Result<String, String>, DataError> {
     let bytes = decode(path, how);
     let bytes = bytes.map_err(|error| DataError::unreadable(&path.to_string_lossy(), error))?;
-    let trimmed = checked(&bytes).map(|text| text.trim_start_matches('\u{feff}').trim());
-    Ok(trimmed.map(|text| text.replace("\r\n", "\n")))
+    Ok(checked(&bytes).map(|text| {
+        let text = text.trim_start_matches('\u{feff}');
+        let text = if how.repairs.has(Repair::Spaces) {
+            text.trim()
+        } else {
+            text.trim_end_matches(['\r', '\n'])
+        };
+        text.replace("\r\n", "\n")
+    }))
 }
 
 fn decode(path: &Path, how: &FileReading) -> io::Result<Vec<u8>> {

@@ -9,9 +9,10 @@
 //! - `field_names` and `file_names` know the usual names, and `reading` collects a reader's warnings.
 //! - `headings` skips group headings, and [`looks`] recognizes dates, addresses and labels.
 //! - `text` decodes text, `line_limit` refuses endless lines, and `object` and `backslashes` parse
-//!   JSON leniently.
+//!   JSON leniently. `cell_repairs` repairs the cells of tables.
 
 pub(crate) mod backslashes;
+pub(crate) mod cell_repairs;
 pub(crate) mod conll;
 pub(crate) mod conversation;
 pub(crate) mod csv;

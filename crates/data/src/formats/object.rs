@@ -6,20 +6,74 @@ use serde_json::{Map, Number, Value};
 use tina_reply::literal;
 
 use super::text::checked;
+use crate::ReaderOptions;
 
 /// One row of a file.
 pub type Row = Map<String, Value>;
 
-/// Parses a JSON object. Python's `NaN` and `Infinity` become null. Numbers that wouldn't
-/// round-trip through a float (2^100, `1.50`) become strings.
+/// Parses a JSON object. Python's `NaN` and `Infinity` become null. Numbers whose digits a float
+/// wouldn't keep (2^100, `1.50`) become strings.
 pub fn object(text: &str) -> serde_json::Result<Row> {
-    serde_json::from_str(&exact(text))
+    object_as(text, &ReaderOptions::DEFAULT)
+}
+
+fn object_as(text: &str, options: &ReaderOptions) -> serde_json::Result<Row> {
+    let quoted = exact(text);
+    let mut row: Row = serde_json::from_str(&quoted)?;
+    if options.verbatim
+        && matches!(quoted, Cow::Owned(_))
+        && let Ok(plain) = serde_json::from_str::<Row>(&replace_numbers(text, null_if_not_finite))
+    {
+        row.values_mut()
+            .zip(plain.values())
+            .for_each(restore_floats);
+    }
+    Ok(row)
+}
+
+/// Turns the strings that [`exact`] made of ordinary floats back into numbers. It quotes those that
+/// `serde_json` would round wrongly or spell otherwise. `plain` is the value without that quoting.
+fn restore_floats((value, plain): (&mut Value, &Value)) {
+    match (&mut *value, plain) {
+        (Value::String(word), Value::Number(_)) => {
+            if let Some(number) = shortest_float(word) {
+                *value = number.into();
+            }
+        }
+        (Value::Array(items), Value::Array(plain)) => {
+            items.iter_mut().zip(plain).for_each(restore_floats);
+        }
+        (Value::Object(fields), Value::Object(plain)) => {
+            fields
+                .values_mut()
+                .zip(plain.values())
+                .for_each(restore_floats);
+        }
+        _ => {}
+    }
+}
+
+/// Parses a number that is written as programs write a float: with the fewest digits that identify it.
+fn shortest_float(word: &str) -> Option<Number> {
+    let float: f64 = word.parse().ok()?;
+    let is_shortest = match word.split_once(['e', 'E']) {
+        Some((digits, exponent)) => {
+            format!("{float:e}") == format!("{digits}e{}", exponent.parse::<i32>().ok()?)
+        }
+        None => word.contains('.') && float.to_string() == word.trim_end_matches(".0"),
+    };
+    is_shortest.then(|| Number::from_f64(float))?
 }
 
 /// Parses a line that contains one JSON object, optionally followed by a comma.
 pub fn object_of_line(line: &[u8]) -> Result<Row, String> {
+    object_of_line_as(line, &ReaderOptions::DEFAULT)
+}
+
+/// Like [`object_of_line`], but with the given options.
+pub(crate) fn object_of_line_as(line: &[u8], options: &ReaderOptions) -> Result<Row, String> {
     let text = checked(line)?.trim_start_matches('\u{feff}').trim();
-    object(text.strip_suffix(',').unwrap_or(text))
+    object_as(text.strip_suffix(',').unwrap_or(text), options)
         .map_err(|error| format!("not a JSON object ({error}); write one object a line, or give a table the extension .csv or .tsv"))
 }
 
@@ -36,6 +90,10 @@ pub(crate) fn cell(text: &str) -> Option<Value> {
 /// Rewrites non-finite numbers as null, and quotes numbers that wouldn't round-trip through a
 /// float.
 pub(crate) fn exact(text: &str) -> Cow<'_, str> {
+    replace_numbers(text, inexact_number_replacement)
+}
+
+fn replace_numbers(text: &str, replacement: fn(&str) -> Option<String>) -> Cow<'_, str> {
     let bytes = text.as_bytes();
     let (mut out, mut copied, mut at) = (String::new(), 0, 0);
     while at < bytes.len() {
@@ -50,7 +108,7 @@ pub(crate) fn exact(text: &str) -> Cow<'_, str> {
             b'-' | b'0'..=b'9' | b'N' | b'I' => {
                 let is_part = |b: &&u8| b.is_ascii_alphanumeric() || b"+-.".contains(b);
                 let end = at + bytes[at..].iter().take_while(is_part).count();
-                if let Some(word) = inexact_number_replacement(&text[at..end]) {
+                if let Some(word) = replacement(&text[at..end]) {
                     out += &text[copied..at];
                     out += &word;
                     copied = end;
@@ -66,10 +124,16 @@ pub(crate) fn exact(text: &str) -> Cow<'_, str> {
     }
 }
 
+fn null_if_not_finite(word: &str) -> Option<String> {
+    ["NaN", "Infinity", "-Infinity"]
+        .contains(&word)
+        .then(|| "null".to_owned())
+}
+
 /// Returns the replacement for a number that JSON or a float can't represent exactly.
 fn inexact_number_replacement(word: &str) -> Option<String> {
-    if ["NaN", "Infinity", "-Infinity"].contains(&word) {
-        return Some("null".to_owned());
+    if let Some(null) = null_if_not_finite(word) {
+        return Some(null);
     }
     let changed = match word.parse::<Number>() {
         Ok(number) => number.to_string() != word,

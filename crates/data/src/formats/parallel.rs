@@ -11,8 +11,10 @@ use std::{
 };
 
 use serde_json::Value;
+use tina_config::Repair;
 
 use super::{
+    cell_repairs::check_spaces,
     file_names::{extension, is_test, is_training, name},
     label_folders::is_documentation,
     reading::FileReading,
@@ -196,8 +198,12 @@ pub(crate) fn rows(paths: &[PathBuf], how: &FileReading) -> Result<Rows, DataErr
         }
         let column = without_number(&side).to_owned();
         let is_list = column != side;
-        for (row, line) in rows.iter_mut().zip(lines) {
-            let line = Value::from(line.trim());
+        for ((row, mut line), number) in rows.iter_mut().zip(lines).zip(1..) {
+            if how.repairs.has(Repair::Spaces) {
+                line = line.trim();
+            }
+            check_spaces([line].into_iter(), number, how);
+            let line = Value::from(line);
             match row.get_mut(&column) {
                 Some(Value::Array(items)) => items.push(line),
                 Some(first) => *first = vec![first.take(), line].into(),

@@ -5,12 +5,17 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize},
 };
 
-use crate::ReaderOptions;
+use tina_config::Repair;
+
+use crate::{ReaderOptions, Repairs, repairs};
 
 /// The state for reading dataset files: the options, and the warnings collected so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileReading {
     pub(crate) options: &'static ReaderOptions,
+    pub(crate) repairs: Repairs,
+    /// The file that is being read.
+    file: Arc<str>,
     /// Set if some text was decoded as Windows-1252 because it isn't UTF-8.
     pub(crate) is_windows: Arc<AtomicBool>,
     /// The 1-based line number of the first quoted CSV field that appears to contain other table
@@ -18,13 +23,32 @@ pub(crate) struct FileReading {
     pub(crate) doubtful_line: Arc<AtomicUsize>,
     /// Warnings about data that was left unread, such as the other sheets of a workbook.
     warnings: Arc<Mutex<Vec<String>>>,
+    suspects: Arc<Mutex<Vec<SuspectRows>>>,
+}
+
+/// The valid rows that look as if they needed one repair.
+#[derive(Debug)]
+struct SuspectRows {
+    repair: Repair,
+    /// The file and the number of the first one.
+    first: String,
+    count: usize,
 }
 
 impl FileReading {
-    pub(crate) fn new(options: &'static ReaderOptions) -> Self {
+    pub(crate) fn new(options: &'static ReaderOptions, repairs: Repairs) -> Self {
         Self {
             options,
+            repairs,
             ..Self::default()
+        }
+    }
+
+    /// Returns a state that shares its warnings with this one.
+    pub(crate) fn for_file(&self, name: &str) -> Self {
+        Self {
+            file: name.into(),
+            ..self.clone()
         }
     }
 
@@ -36,5 +60,43 @@ impl FileReading {
     pub(crate) fn take_warnings(&self) -> Vec<String> {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut warnings)
+    }
+
+    /// Returns whether to repair a valid row that looks damaged. If not, the row gets a warning.
+    pub(crate) fn may_repair(&self, repair: Repair, number: usize) -> bool {
+        let is_wanted = self.repairs.has(repair);
+        if !is_wanted {
+            self.suspect(repair, number);
+        }
+        is_wanted
+    }
+
+    /// Records a valid row that looks as if it needed a repair.
+    pub(crate) fn suspect(&self, repair: Repair, number: usize) {
+        let mut suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        match suspects.iter_mut().find(|rows| rows.repair == repair) {
+            Some(rows) => rows.count += 1,
+            None => suspects.push(SuspectRows {
+                repair,
+                first: format!(
+                    "row {number} of {}",
+                    self.file.rsplit('/').next().unwrap_or_default()
+                ),
+                count: 1,
+            }),
+        }
+    }
+
+    /// Returns one warning for each repair that the rows of all files so far may need.
+    pub(crate) fn repair_warnings(&self) -> Vec<String> {
+        let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        let warning = |rows: &SuspectRows| match rows.count {
+            1 => repairs::warning(rows.repair, &rows.first),
+            count => repairs::warning(
+                rows.repair,
+                &format!("{} (the first of {count})", rows.first),
+            ),
+        };
+        suspects.iter().map(warning).collect()
     }
 }

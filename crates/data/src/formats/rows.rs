@@ -4,11 +4,13 @@ use std::{borrow::Cow, io::BufRead as _};
 
 use serde::Deserialize as _;
 use serde_json::Value;
+use tina_config::Repair;
 
 use super::{
-    backslashes::escape_backslashes,
+    backslashes::{escape_backslashes, looks_like_latex},
     conversation::last_answer,
-    object::{cell, exact, object_of_line},
+    object::{cell, exact, object_of_line_as},
+    reading::FileReading,
     text::{Text, checked, is_blank},
 };
 use crate::{DataError, ReaderOptions};
@@ -27,20 +29,25 @@ pub struct RawRow {
 
 #[derive(Clone, Debug)]
 enum Content {
-    Json(Vec<u8>),
-    /// JSON that is parsed leniently, because it may be hand-written.
-    Typed(Vec<u8>),
+    Json(Vec<u8>, &'static ReaderOptions),
     Ready(Result<Row, String>),
 }
 
 impl RawRow {
     /// Creates a row from JSON text that will be parsed later.
-    pub(crate) fn json(number: usize, text: Vec<u8>, options: &ReaderOptions) -> Self {
-        let content = if options.lenient_json {
-            Content::Typed(text)
-        } else {
-            Content::Json(text)
-        };
+    pub(crate) fn json(number: usize, mut text: Vec<u8>, how: &FileReading) -> Self {
+        let options = how.options;
+        if options.lenient_json && how.repairs.has(Repair::Backslashes) {
+            if let Cow::Owned(escaped) = escape_backslashes(&text) {
+                text = escaped;
+            }
+        } else if options.lenient_json
+            && looks_like_latex(&text)
+            && parse_as_written(&text, options).is_ok()
+        {
+            how.suspect(Repair::Backslashes, number);
+        }
+        let content = Content::Json(text, options);
         Self { number, content }
     }
 
@@ -54,14 +61,18 @@ impl RawRow {
     pub fn parse(self) -> (usize, Result<Row, String>) {
         let row = match self.content {
             Content::Ready(row) => row,
-            Content::Json(text) => object_of_line(&text),
-            Content::Typed(text) => {
-                let text = escape_backslashes(&text);
-                list_of_line(&text).map_or_else(|| object_of_line(&text), Ok)
+            Content::Json(text, options) if !options.lenient_json => {
+                object_of_line_as(&text, options)
             }
+            Content::Json(text, options) => parse_as_written(&text, options)
+                .or_else(|_| parse_as_written(&escape_backslashes(&text), options)),
         };
         (self.number, row)
     }
+}
+
+fn parse_as_written(text: &[u8], options: &ReaderOptions) -> Result<Row, String> {
+    list_of_line(text).map_or_else(|| object_of_line_as(text, options), Ok)
 }
 
 /// Converts rows that are already parsed to [`RawRow`]s, numbered from 1.

@@ -16,21 +16,21 @@ use calamine::{
     XlsxError, open_workbook_from_rs,
 };
 use serde_json::Value;
+use tina_config::Repair;
 
-use self::{header::Header, sheet::Sheet};
+use self::{
+    header::Header,
+    sheet::{Sheet, SheetRow},
+};
 use super::{
+    cell_repairs::{check_spaces, repair_missing_values},
     file_names::{WORKBOOK_EXTENSIONS, extension},
     reading::FileReading,
 };
 use crate::{
     DataError,
-    rows::{RawRow, Rows},
+    rows::{RawRow, Row, Rows},
 };
-
-/// Markers of missing values, which the CSV reader also reads as null.
-const NO_VALUES: [&str; 8] = [
-    "#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!", "NaN",
-];
 
 type Workbook = Sheets<Cursor<Vec<u8>>>;
 
@@ -71,15 +71,32 @@ pub(crate) fn rows(path: &Path, name: &str, how: &FileReading) -> Result<Rows, D
     if let Some(warning) = header.warning(&table) {
         how.warn(format!("{name}: {warning}"));
     }
-    let rows = table.into_iter().skip(header.first_data);
-    Ok(Box::new(rows.filter_map(move |row| {
-        if row.cells == header.names {
+    let rows = table.into_iter().enumerate().skip(header.first_data);
+    let how = how.clone();
+    Ok(Box::new(rows.filter_map(move |(index, row)| {
+        let is_header =
+            index < header.first_data + header.explanations || row.cells == header.names;
+        if is_header && how.may_repair(Repair::ExtraHeaders, row.number) {
             return None;
         }
-        let values = row.cells.into_iter().map(value);
-        let fields = header.names.iter().cloned().zip(values);
-        Some(Ok(RawRow::ready(row.number, Ok(fields.collect()))))
+        Some(Ok(data_row(row, &header.names, &how)))
     })))
+}
+
+fn data_row(row: SheetRow, names: &[String], how: &FileReading) -> RawRow {
+    let mut values: Vec<Value> = row.cells.into_iter().map(Value::from).collect();
+    for (column, cell) in row.originals {
+        match cell {
+            Data::Error(_) => values[column] = Value::Null,
+            Data::String(text) if !how.repairs.has(Repair::Spaces) => values[column] = text.into(),
+            _ => {}
+        }
+    }
+
+    let mut fields: Row = names.iter().cloned().zip(values).collect();
+    check_spaces(fields.values().filter_map(Value::as_str), row.number, how);
+    repair_missing_values(&mut fields, row.number, how);
+    RawRow::ready(row.number, Ok(fields))
 }
 
 fn open(bytes: Vec<u8>, file: &str) -> Result<Workbook, String> {
@@ -177,13 +194,6 @@ fn first_sheet(workbook: &mut Workbook, file: &str, how: &FileReading) -> Result
     Err("all sheets of the workbook are empty; check that it was saved".to_owned())
 }
 
-fn value(cell: String) -> Value {
-    if NO_VALUES.contains(&cell.as_str()) {
-        return Value::Null;
-    }
-    cell.into()
-}
-
 fn text(cell: &Data) -> String {
     match cell {
         Data::Empty => String::new(),
@@ -204,7 +214,7 @@ fn text(cell: &Data) -> String {
             Some(clock) => clock.trim_end_matches('S').replace(['H', 'M'], ":"),
             None => time.clone(),
         },
-        Data::Error(_) => NO_VALUES[0].to_owned(),
+        Data::Error(_) => "#N/A".to_owned(),
     }
 }
 

@@ -11,11 +11,12 @@ use std::{
 use encoding_rs::{Encoding, UTF_8};
 use roxmltree::{Document, Node, ParsingOptions};
 use serde_json::{Value, json};
+use tina_config::Repair;
 
 use self::tags::{depth, with_line_breaks};
 use super::{reading::FileReading, text::Text};
 use crate::{
-    DataError,
+    DataError, Repairs,
     rows::{RawRow, Row, Rows},
 };
 
@@ -24,9 +25,13 @@ const MAX_DEPTH: usize = 64;
 /// Attributes that give the type of an inline element, as in `<ENAMEX TYPE="PERSON">`.
 const TYPE_ATTRIBUTES: [&str; 4] = ["type", "label", "class", "category"];
 
-/// The names of a parent and of a child that occurs several times in some such parent. Such a child
-/// is a list everywhere, so that a field has the same type in all rows.
-type Lists<'a> = HashSet<(&'a str, &'a str)>;
+/// What the conversion of an element needs to know of the whole document.
+struct Conversion<'a> {
+    /// The names of a parent and of a child that occurs several times in some such parent. Such a child
+    /// is a list everywhere, so that a field has the same type in all rows.
+    lists: HashSet<(&'a str, &'a str)>,
+    repairs: Repairs,
+}
 
 /// Reads the whole document. Rows are numbered from 1.
 pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
@@ -36,14 +41,14 @@ pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
     if how.options.xml_encodings_and_breaks {
         text = with_line_breaks(&text);
     }
-    let rows = parse(&text).map_err(|message| DataError::source(name, message))?;
+    let rows = parse(&text, how.repairs).map_err(|message| DataError::source(name, message))?;
     let numbered = (1..).zip(rows);
     Ok(Box::new(
         numbered.map(|(number, row)| Ok(RawRow::ready(number, Ok(row)))),
     ))
 }
 
-fn parse(text: &str) -> Result<Vec<Row>, String> {
+fn parse(text: &str, repairs: Repairs) -> Result<Vec<Row>, String> {
     if depth(text) > MAX_DEPTH {
         return Err(format!(
             "the elements are nested more than {MAX_DEPTH} deep; close each one, or convert the file to JSON lines"
@@ -55,16 +60,17 @@ fn parse(text: &str) -> Result<Vec<Row>, String> {
     };
     let document = Document::parse_with_options(text.trim_start(), options)
         .map_err(|error| format!("not well-formed XML: {error}"))?;
-    let mut lists = Lists::new();
+    let mut lists = HashSet::new();
     for parent in document.descendants() {
         let mut seen = HashSet::new();
         let repeated = children(parent).filter(|child| !seen.insert(name(*child)));
         lists.extend(repeated.map(|child| (name(parent), name(child))));
     }
+    let conversion = Conversion { lists, repairs };
     let elements = row_elements(document.root_element());
     let mut rows: Vec<Row> = elements
         .into_iter()
-        .map(|element| fields(element, &lists))
+        .map(|element| fields(element, &conversion))
         .collect();
     fill_absent_lists(&mut rows);
     Ok(rows)
@@ -125,8 +131,16 @@ fn row_elements<'a, 'b>(root: Node<'a, 'b>) -> Vec<Node<'a, 'b>> {
 
 fn whole_text(node: Node<'_, '_>) -> String {
     let texts = node.descendants().filter(Node::is_text);
-    let text: String = texts.filter_map(|node| node.text()).collect();
-    text.trim().to_owned()
+    texts.filter_map(|node| node.text()).collect()
+}
+
+/// Removes the indentation around a text that has lines of its own between its tags.
+fn without_indentation(text: &str, repairs: Repairs) -> &str {
+    let is_indented = text.trim_start_matches([' ', '\t']).starts_with('\n');
+    if is_indented || repairs.has(Repair::Spaces) {
+        return text.trim();
+    }
+    text
 }
 
 /// Whether the element's children mark parts of its text, rather than being its fields.
@@ -139,18 +153,22 @@ fn entity(node: Node<'_, '_>) -> Value {
     let mut attributes = node.attributes();
     let kind =
         attributes.find(|attribute| TYPE_ATTRIBUTES.contains(&&*attribute.name().to_lowercase()));
-    json!({"text": whole_text(node), "type": kind.map_or(name(node), |kind| kind.value())})
+    json!({"text": whole_text(node).trim(), "type": kind.map_or(name(node), |kind| kind.value())})
 }
 
 /// Converts an element to an object. Its own text is the field `text`, and the elements within that
 /// text are `entities`.
-fn fields(node: Node<'_, '_>, lists: &Lists<'_>) -> Row {
+fn fields(node: Node<'_, '_>, conversion: &Conversion<'_>) -> Row {
     let attributes = node.attributes();
     let mut row: Row = attributes
         .map(|attribute| (attribute.name().to_owned(), attribute.value().into()))
         .collect();
     if has_inline_markup(node) {
-        row.insert("text".to_owned(), whole_text(node).into());
+        let text = whole_text(node);
+        row.insert(
+            "text".to_owned(),
+            without_indentation(&text, conversion.repairs).into(),
+        );
         let entities: Vec<Value> = children(node).map(entity).collect();
         if !entities.is_empty() {
             row.insert("entities".to_owned(), entities.into());
@@ -158,8 +176,8 @@ fn fields(node: Node<'_, '_>, lists: &Lists<'_>) -> Row {
         return row;
     }
     for child in children(node) {
-        let (key, value) = (name(child), value(child, lists));
-        if !lists.contains(&(name(node), key)) {
+        let (key, value) = (name(child), value(child, conversion));
+        if !conversion.lists.contains(&(name(node), key)) {
             row.insert(key.to_owned(), value);
         } else if let Some(Value::Array(items)) = row.get_mut(key) {
             items.push(value);
@@ -171,8 +189,8 @@ fn fields(node: Node<'_, '_>, lists: &Lists<'_>) -> Row {
 }
 
 /// Converts a child. An element that only wraps a text or a list is that text or list.
-fn value(node: Node<'_, '_>, lists: &Lists<'_>) -> Value {
-    let row = fields(node, lists);
+fn value(node: Node<'_, '_>, conversion: &Conversion<'_>) -> Value {
+    let row = fields(node, conversion);
     let only = row.iter().next();
     match only {
         None => Value::Null,
@@ -201,6 +219,10 @@ fn fill_absent_lists(rows: &mut [Row]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str) -> Result<Vec<Row>, String> {
+        super::parse(text, Repairs::NONE)
+    }
 
     fn read(text: &str) -> Value {
         json!(parse(text).unwrap())

@@ -132,6 +132,8 @@ impl SourceFile {
 
     /// Like [`SourceFile::rows`], but `how` has the options and collects warnings.
     pub(crate) fn rows_as(&self, wanted: &[String], how: &FileReading) -> Result<Rows, DataError> {
+        let name = self.to_string();
+        let how = &how.for_file(&name);
         match self {
             Self::Labelled(file) => return file.rows(how),
             Self::Parallel(paths) => return parallel::rows(paths, how),
@@ -139,7 +141,6 @@ impl SourceFile {
             Self::Local(_) | Self::Hub(_) => {}
         }
         let path = self.path()?;
-        let name = self.to_string();
         let format = DatasetFormat::from_extension(&name)
             .map_err(|message| DataError::source(&name, message))?;
         match (format, explode::split_name(&name)) {

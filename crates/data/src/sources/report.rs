@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use tina_config::RunConfig;
 
 use crate::{BadRow, formats::text::WINDOWS_NOTE};
 
@@ -129,6 +130,46 @@ impl SourceReport {
             ));
         }
         notes
+    }
+
+    /// Says where the rows went, and which key keeps them. The largest loss comes first.
+    pub(crate) fn losses(&self, config: &RunConfig) -> String {
+        let data = &config.data;
+        let too_long = match data.max_prompt_tokens {
+            0 => "longer than the model's context".to_owned(),
+            limit => format!("longer than {limit} tokens (raise data.max_prompt_tokens)"),
+        };
+        let mut losses = [
+            (self.bad, "invalid (data.bad_rows = \"fail\" shows why)"),
+            (self.filtered, "left out by data.filter"),
+            (
+                self.unfit_answer,
+                "left out for their answer by data.answer",
+            ),
+            (self.in_held_out, "in data.held_out_source too"),
+            (self.too_long, &*too_long),
+            (self.too_short, "too short (lower data.min_prompt_tokens)"),
+            (
+                self.target_too_long,
+                "with too long an answer (raise data.max_target_tokens)",
+            ),
+            (
+                self.repeated + self.merged,
+                "duplicates (data.deduplicate = false keeps them)",
+            ),
+            (
+                self.near_held_out,
+                "near-duplicates of held-out examples (data.deduplicate = false keeps them)",
+            ),
+            (self.held_out, "held out (lower data.held_out)"),
+        ];
+        losses.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
+
+        let mut text = format!("{}: {} rows", self.source, self.rows);
+        for (count, cause) in losses.into_iter().filter(|(count, _)| *count > 0) {
+            text += &format!(", {count} {cause}");
+        }
+        text
     }
 
     /// Returns a count and a description for each reason that rows were dropped.

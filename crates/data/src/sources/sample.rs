@@ -1,7 +1,7 @@
 //! Reads the first rows of a source, from which its fields are detected.
 
 use crate::{
-    DataError, ReaderOptions, RowFormat, SourceFile, conversion::fields::Fields,
+    DataError, ReaderOptions, Repairs, RowFormat, SourceFile, conversion::fields::Fields,
     formats::reading::FileReading, legacy, rows::Row,
 };
 
@@ -16,50 +16,58 @@ pub struct FirstRows {
 
 /// Returns a sample of the first rows of the files, skipping rows that don't parse.
 pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
-    first_rows_as(files, &ReaderOptions::DEFAULT)
+    first_rows_as(files, &ReaderOptions::DEFAULT, Repairs::NONE)
 }
 
-/// Like [`first_rows`], but returns up to `count` rows.
-pub fn first_rows_up_to(files: &[SourceFile], count: usize) -> Result<FirstRows, DataError> {
-    read_first_rows(files, &ReaderOptions::DEFAULT, count)
+/// Like [`first_rows`], but returns up to `count` rows, with these repairs.
+pub fn first_rows_up_to(
+    files: &[SourceFile],
+    repairs: Repairs,
+    count: usize,
+) -> Result<FirstRows, DataError> {
+    read_first_rows(
+        files,
+        &FileReading::new(&ReaderOptions::DEFAULT, repairs),
+        count,
+    )
 }
 
 /// Like [`first_rows`], but with the given options.
 pub(crate) fn first_rows_as(
     files: &[SourceFile],
     options: &'static ReaderOptions,
+    repairs: Repairs,
 ) -> Result<Vec<Row>, DataError> {
-    Ok(read_first_rows(files, options, SAMPLE)?.rows)
+    Ok(read_first_rows(files, &FileReading::new(options, repairs), SAMPLE)?.rows)
 }
 
 fn read_first_rows(
     files: &[SourceFile],
-    options: &'static ReaderOptions,
+    how: &FileReading,
     count: usize,
 ) -> Result<FirstRows, DataError> {
-    let how = FileReading::new(options);
     let mut rows = Vec::new();
     for file in files {
-        for row in file.rows_as(&[], &how)?.take(count - rows.len()) {
+        for row in file.rows_as(&[], how)?.take(count - rows.len()) {
             rows.extend(row?.parse().1.ok());
         }
         if rows.len() >= count {
             break;
         }
     }
-    let warnings = how.take_warnings();
+    let warnings = [how.take_warnings(), how.repair_warnings()].concat();
     Ok(FirstRows { rows, warnings })
 }
 
 /// Reads the first rows and their fields, and returns them with the options to read the source
 /// with. A config may name a column that only an earlier release finds, because that release took
-/// another row for the header. The source is then read as in that release.
+/// another row for the header. The source is then read as in that release, but without its repairs.
 pub(super) fn sample_with_named_fields(
     files: &[SourceFile],
     format: &RowFormat,
 ) -> Result<(&'static ReaderOptions, Vec<Row>, Fields), DataError> {
     let read = |options| {
-        let rows = first_rows_as(files, options)?;
+        let rows = first_rows_as(files, options, format.repairs)?;
         let fields = Fields::from_rows_as(&rows, options).with_labels(files);
         let has_all = format.named().all(|name| fields.has(name));
         Ok::<_, DataError>((has_all, (options, rows, fields)))

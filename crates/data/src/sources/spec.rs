@@ -139,6 +139,7 @@ impl SourceSpec {
                 signature_from: data.signature_from.clone(),
                 tools: ToolReader::from_config(config)?,
                 options,
+                repairs: options.repairs(&data.repairs),
                 is_chat: data.chat,
                 needs_answer: needs_answers(config) || !options.optional_answers,
                 rewards: rewards.map(RowReward::new).collect(),

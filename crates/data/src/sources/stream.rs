@@ -131,7 +131,7 @@ fn stream_rows(
         let examples = reader.batch(&source.to_string(), None, rows);
         take(examples, &mut reader.report)?;
     }
-    let how = FileReading::new(options);
+    let how = FileReading::new(options, format.repairs);
     for file in &files {
         // Line numbers restart in each file, so prefix ids with the file name to keep them unique.
         let needs_prefix =
@@ -139,6 +139,7 @@ fn stream_rows(
         let prefix = needs_prefix.then(|| file.stem());
         reader.read_file(file, prefix.as_deref(), &how, bad_rows, take)?;
     }
+    reader.report.warnings.extend(how.repair_warnings());
     let labels = std::mem::take(&mut reader.labels);
     let mut report = reader.finish(bad_rows, &fields)?;
     report.warnings.extend(unread_shards_warning(&files));

@@ -3,13 +3,18 @@
 use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
+use tina_config::Repair;
 use tina_reward::{ReferenceAnswer, ReferenceAnswerKind, task::TaskName};
 
 use crate::{
     Example, Filter, RowFormat,
-    conversion::decisions::{self, DECISION},
+    conversion::{
+        decisions::{self, DECISION},
+        markup,
+    },
     formats::conversation::last_answer,
     looks::{MAX_LABELS, are_classes, is_address, is_date, label_key, mostly},
+    read_example, repairs,
     rows::{Row, field, shown, text},
 };
 
@@ -129,6 +134,42 @@ fn dropped_reply_warning(format: &RowFormat, sample: &[Row]) -> Option<String> {
     ))
 }
 
+/// Says that prompts with chat markup are converted. Within a message, the markup would break the
+/// model's template.
+fn markup_warning(format: &RowFormat, sample: &[Row]) -> Option<String> {
+    let name = &format.question_field;
+    if !format.is_chat || !format.options.serialized_cells || *name == format.answer_field {
+        return None;
+    }
+    let mut texts = sample.iter().filter_map(|row| text(&*field(row, name)?));
+    texts.any(|text| markup::turns(&text).is_some()).then(|| {
+        format!(
+            "the prompts in {name:?} have chat markup, so their messages are rendered again with the model's \
+             template; data.chat = false uses them as they are"
+        )
+    })
+}
+
+/// Names the repairs that would change the examples of these rows.
+pub(crate) fn repair_warnings(format: &RowFormat, sample: &[Row]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for repair in [Repair::EndMarkers, Repair::Literals] {
+        let repaired = RowFormat {
+            repairs: format.repairs.with(repair),
+            ..format.clone()
+        };
+        let changed = sample.iter().find_map(|row| {
+            let own = read_example(row, None, 0, format).ok()?;
+            (own != read_example(row, None, 0, &repaired).ok()?).then_some(own)
+        });
+        if let Some(example) = changed {
+            let place = format!("the example {}", shown(&example.question.into()));
+            warnings.push(repairs::warning(repair, &place));
+        }
+    }
+    warnings
+}
+
 /// Returns the warnings for a source. `labels` holds the counts of its answers.
 pub(crate) fn for_source(
     source: &str,
@@ -140,6 +181,8 @@ pub(crate) fn for_source(
         .into_iter()
         .collect();
     warnings.extend(dropped_reply_warning(format, sample));
+    warnings.extend(markup_warning(format, sample));
+    warnings.extend(repair_warnings(format, sample));
     if format.answer_field == DECISION && decisions::are_in(sample) {
         warnings.push(format!(
             "the answers are an annotator's accept/reject decisions, but the prompts don't ask for a decision. Add \

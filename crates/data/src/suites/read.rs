@@ -9,9 +9,12 @@ use tina_reward::task::TaskName;
 
 use super::{RowError, Suite, SuiteError};
 use crate::{
-    DataError, Example, Fields, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
+    DataError, Example, Fields, PromptTemplate, ReaderOptions, Repairs, RowFormat, Source,
+    SourceFile,
+    formats::reading::FileReading,
     input_text, read_example, read_for_evaluation, rewards_need_rows,
     rows::{Row, field, text},
+    sources::{sample::first_rows_as, warnings::repair_warnings},
 };
 
 /// The usual fields for the question, the reference answer and the id, in the order of preference.
@@ -74,7 +77,11 @@ pub(super) fn read(
         let files = source.parse::<Source>()?.files()?;
         let config = config_for_reading(suite, config);
         let reader = SuiteReader::new(&files, &config, suite)?;
-        rows.examples = reader.examples(&files, limit)?;
+        let how = FileReading::new(&ReaderOptions::DEFAULT, reader.bare.repairs);
+        rows.examples = reader.examples(&files, &how, limit)?;
+        rows.caveats.extend(how.repair_warnings());
+        rows.caveats
+            .extend(repair_warnings(&reader.format, &reader.sample));
         rows.caveats.extend(reader.column_caveat());
     }
 
@@ -143,7 +150,8 @@ impl<'a> SuiteReader<'a> {
         config: &'a RunConfig,
         suite: &'a Suite,
     ) -> Result<Self, DataError> {
-        let sample = first_rows(files)?;
+        let repairs = Repairs::from_list(&config.data.repairs);
+        let sample = first_rows_as(files, &ReaderOptions::DEFAULT, repairs)?;
         let fields = Fields::from_rows(&sample).with_labels(files);
         let of_calls = match suite.builtin {
             Some(_) => None,
@@ -159,6 +167,7 @@ impl<'a> SuiteReader<'a> {
             PromptStyle::Config => parse_template(&config.data.prompt_template, suite)?,
         };
         let mut bare = RowFormat::new(question, answer, template);
+        bare.repairs = repairs;
         bare.needs_answer = needs_answers(suite, config);
         bare.keep_row = rewards_need_rows(config);
         bare.signature_from.clone_from(&config.data.signature_from);
@@ -193,10 +202,15 @@ impl<'a> SuiteReader<'a> {
         })
     }
 
-    fn examples(&self, files: &[SourceFile], limit: usize) -> Result<Vec<Example>, DataError> {
+    fn examples(
+        &self,
+        files: &[SourceFile],
+        how: &FileReading,
+        limit: usize,
+    ) -> Result<Vec<Example>, DataError> {
         let mut examples = Vec::new();
         for file in files {
-            for row in file.rows(&[])?.take(limit - examples.len()) {
+            for row in file.rows_as(&[], how)?.take(limit - examples.len()) {
                 let (line, row) = row?.parse();
                 let example = row
                     .map_err(RowError::invalid)

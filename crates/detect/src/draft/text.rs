@@ -143,6 +143,11 @@ impl Draft {
             data += "# The targets have no reasoning, so thinking mode is off.\n\
                      chat_template_kwargs = { enable_thinking = false }\n";
         }
+        if !self.repairs.is_empty() {
+            let names: Vec<&str> = self.repairs.iter().map(|repair| repair.as_str()).collect();
+            data += "# Changes to the file's valid text (docs/data.md).\n";
+            data += &format!("repairs = {}\n", Value::from(names));
+        }
         if let Some(row) = &self.bad_row {
             let row = row.replace(char::is_control, " ");
             data +=

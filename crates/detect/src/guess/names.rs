@@ -34,7 +34,7 @@ const INPUTS: Vocabulary = &[
 
 /// Words in the names of targets of any kind.
 const TARGETS: Vocabulary = &[
-    (4.5, "chosen selected preferred gold truth"),
+    (4.5, "chosen selected preferred gold golden truth"),
     (
         4.0,
         "\
@@ -67,7 +67,7 @@ const METADATA: &str = "\
 /// Last words that make a name describe another column, as in `answer_start`.
 const DESCRIPTIONS: &str = "id uid idx index indice no nr start end offset count length len source";
 /// Words in the names of texts that give the target away.
-const EXPLANATIONS: &str = "explanation rationale reason justification feedback";
+const EXPLANATIONS: &str = "explanation rationale reason justification feedback analysis";
 /// Words that don't change what the rest of a name means.
 const FILLERS: &str = "text txt value name str string span list";
 /// Words that tell the two texts of a pair apart.

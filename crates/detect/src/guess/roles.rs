@@ -10,8 +10,8 @@ use super::{
 const TRIED_INPUTS: usize = 3;
 /// A target with a lower score is taken only if there is no other.
 const MIN_TARGET_SCORE: f64 = 1.3;
-/// A target whose score is this close to the best one is mentioned as an alternative.
-const RIVAL_MARGIN: f64 = 1.2;
+/// A column whose score is this close to the best one is mentioned as an alternative.
+pub(super) const RIVAL_MARGIN: f64 = 1.2;
 
 /// What the user has chosen, as paths of columns.
 #[derive(Clone, Copy, Default)]
@@ -28,11 +28,17 @@ pub(crate) struct Roles<'a> {
     pub(crate) targets: Vec<&'a Column>,
     /// The columns that would have suited nearly as well as the target.
     pub(crate) rivals: Vec<&'a Column>,
+    /// The columns that would have suited nearly as well as the input.
+    pub(crate) rival_inputs: Vec<&'a Column>,
 }
 
 /// Returns the best input with its target, or `None` if no column can be an input.
 pub(crate) fn choose<'a>(columns: &'a [Column], given: Given<'_>) -> Option<Roles<'a>> {
     let mut inputs = ranked_inputs(columns, given);
+    let own_scores: Vec<(&Column, f64)> = inputs
+        .iter()
+        .map(|input| (input.column, input.score))
+        .collect();
     inputs.truncate(if given.targets.is_empty() {
         TRIED_INPUTS
     } else {
@@ -48,7 +54,17 @@ pub(crate) fn choose<'a>(columns: &'a [Column], given: Given<'_>) -> Option<Role
         .rev()
         .max_by(|a, b| a.score.total_cmp(&b.score))?;
 
+    let is_chosen = |column: &Column| column.path == input.column.path;
+    let (_, own_score) = own_scores.iter().find(|(column, _)| is_chosen(column))?;
+    let is_close = |(column, score): &&(&Column, f64)| {
+        !is_chosen(column) && score + RIVAL_MARGIN >= *own_score
+    };
     let mut roles = Roles {
+        rival_inputs: own_scores
+            .iter()
+            .filter(is_close)
+            .map(|(column, _)| *column)
+            .collect(),
         input: input.column,
         targets: Vec::new(),
         rivals: Vec::new(),

@@ -50,6 +50,17 @@ pub(super) fn score(name: &str, sample: &[RawTarget]) -> Option<Target> {
     values.sort_by(f64::total_cmp);
     values.dedup();
     let has_fractions = values.iter().any(|value| value.fract() != 0.0);
+    // Without a header, a few fractions among the results of word problems don't make a scale.
+    let fractions = sample
+        .iter()
+        .filter_map(number)
+        .filter(|value| value.fract() != 0.0);
+    if is_named(name, &["column"])
+        && 2 * fractions.count() < sample.len()
+        && most_of(sample, |raw| raw.input.contains(char::is_numeric))
+    {
+        return None;
+    }
     // Many integers under the name `label` are class ids.
     let is_scale =
         has_fractions || (values.len() > MAX_CLASSES && !is_named(name, &["label", "column"]));

@@ -68,6 +68,15 @@ impl Preparation {
         }
         settings == stored.settings && self.sources == stored.sources && self.model == stored.model
     }
+
+    /// Whether each source is one that a stored preparation has too.
+    pub(super) fn has_files_of(&self, stored: &Self) -> bool {
+        let is_stored = |source: &Value| {
+            let mut others = stored.sources.iter();
+            others.any(|other| other["content"] == source["content"])
+        };
+        self.sources.iter().all(is_stored)
+    }
 }
 
 fn settings(config: &RunConfig) -> Result<BTreeMap<String, Value>, DataError> {

@@ -38,6 +38,7 @@ impl Dataset {
         }
 
         let sources = name_sources(&pools, specs);
+        check_usable(config, specs, &pools, &report)?;
         let held_out = if let Some(source) = index.held_out {
             let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
             report.held_out_source = Some(own);
@@ -45,7 +46,7 @@ impl Dataset {
         } else {
             let wanted = config.data.held_out;
             if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
-                return Err(nothing_left(config, &report));
+                return Err(all_held_out(config, &pools, &report));
             }
             let seed = config.held_out_seed();
             hold_out(&mut pools, wanted, seed, &mut report.sources)
@@ -65,10 +66,8 @@ impl Dataset {
             report.sft_source = Some(source.report);
         }
 
+        check_usable(config, specs, &pools, &report)?;
         let mixture = regroup(config, specs, &packed, &mut pools, &mut report.sources);
-        if pools.iter().any(Vec::is_empty) {
-            return Err(nothing_left(config, &report));
-        }
 
         Ok(Self {
             prompts: Arc::new(packed),
@@ -89,14 +88,57 @@ impl Dataset {
     }
 }
 
-fn nothing_left(config: &RunConfig, report: &DataReport) -> DataError {
-    let sources: Vec<String> = report.sources.iter().map(ToString::to_string).collect();
-    let mut message = format!("nothing is left to train on: {}", sources.join("; "));
-    if report.held_out_source.is_none() {
-        let wanted = config.data.held_out;
-        message += &format!("; data.held_out keeps {wanted} examples for evaluation");
+/// Fails if no source has an example left, or if one has none although its weight asks for some.
+fn check_usable(
+    config: &RunConfig,
+    specs: &[SourceSpec],
+    pools: &[Vec<u32>],
+    report: &DataReport,
+) -> Result<(), DataError> {
+    let sources = pools.iter().zip(&report.sources);
+    let empty: Vec<String> = sources
+        .filter(|(pool, _)| pool.is_empty())
+        .map(|(_, source)| source.losses(config))
+        .collect();
+    let causes = empty.join(". ");
+    if empty.len() == pools.len() {
+        return Err(DataError::Other(format!(
+            "nothing is left to train on: {causes}"
+        )));
     }
-    DataError::Other(message)
+
+    let has_weights = specs.iter().all(|spec| spec.weight.is_some());
+    if !empty.is_empty() && has_weights && !config.data.balance_labels {
+        return Err(DataError::Other(format!(
+            "a source with a weight has no examples left: {causes}. Or remove it from data.sources"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the error for a dataset that has no more examples than `data.held_out`.
+fn all_held_out(config: &RunConfig, pools: &[Vec<u32>], report: &DataReport) -> DataError {
+    let usable: usize = pools.iter().map(Vec::len).sum();
+    let rows: usize = report.sources.iter().map(|source| source.rows).sum();
+    let wanted = config.data.held_out;
+    let sources: Vec<String> = report
+        .sources
+        .iter()
+        .map(|source| source.losses(config))
+        .collect();
+    let sources = sources.join(". ");
+
+    // If the rows would have been enough, what dropped them is the cause.
+    DataError::Other(if rows > wanted {
+        format!(
+            "nothing is left to train on: {sources}. That leaves {usable}, too few to hold out {wanted}"
+        )
+    } else {
+        format!(
+            "nothing is left to train on: {sources}; data.held_out keeps {wanted} examples for evaluation, so \
+             set it below {usable}"
+        )
+    })
 }
 
 /// Turns `pools`, which has one list per source, into the lists that training samples from. Returns
@@ -131,7 +173,8 @@ fn held_out_of(
 ) -> Result<(Vec<u32>, SourceReport), DataError> {
     if prompts.is_empty() && config.data.held_out > 0 {
         return Err(DataError::Other(format!(
-            "data.held_out_source: the dataset has no usable examples ({report})"
+            "data.held_out_source: the dataset has no usable examples ({})",
+            report.losses(config)
         )));
     }
     let wanted = config.data.held_out.min(prompts.len());

@@ -14,7 +14,7 @@ use std::{
 
 use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
 use rayon::prelude::*;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 use tina_base::atomic_file::{ReplaceOptions, replace_file_with};
 use tina_config::RunConfig;
 
@@ -97,8 +97,12 @@ impl Dataset {
             }
         }
 
+        let inherited = earlier
+            .file
+            .and_then(|path| inherited_options(path, &preparation, config));
+        let options = inherited.unwrap_or_default();
         let snapshot = ExampleSnapshot {
-            data: Self::read_again(config, renderer, note, earlier.digest)?,
+            data: Self::read_again_as(config, renderer, note, earlier.digest, options)?,
             preparation,
             origin: None,
         };
@@ -109,6 +113,25 @@ impl Dataset {
     pub fn snapshot(&self) -> Option<Arc<ExampleSnapshot>> {
         self.snapshot.clone()
     }
+}
+
+/// Returns the rules by which an earlier release read the same files for this run or its parent. With
+/// them, a fork that uses more rows or another template reads each row as its parent did.
+fn inherited_options(
+    path: &Path,
+    wanted: &Preparation,
+    config: &RunConfig,
+) -> Option<&'static ReaderOptions> {
+    let mut lines = BufReader::new(MultiGzDecoder::new(File::open(path).ok()?)).lines();
+    let header: Header<IgnoredAny> = serde_json::from_str(&lines.next()?.ok()?).ok()?;
+    let options = legacy::options_named(&header.reader);
+    if wanted.repeats(&header.preparation, config) {
+        return Some(options);
+    }
+
+    // Other settings may need what the oldest rules lack, so only their repairs are kept.
+    let keeps_repairs = !options.verbatim && config.data.repairs.is_empty();
+    (keeps_repairs && wanted.has_files_of(&header.preparation)).then_some(&legacy::RELEASE_F375C287)
 }
 
 struct StoredExamples {

@@ -8,13 +8,14 @@ use tina_reward::task::word_count;
 
 use super::{
     HEADER_SEARCH_ROWS, SEPARATORS,
-    records::{Dialect, Records},
+    records::{Dialect, Quoting, Records, trimmed},
 };
 use crate::{
-    ReaderOptions,
+    ReaderOptions, Repairs,
     formats::{
         field_names::{is_known, is_question},
         headings::names_below_headings,
+        reading::FileReading,
     },
     looks::{is_address, is_date, mostly, recur},
     rows::place_name,
@@ -39,8 +40,12 @@ pub(super) struct TableLayout {
     pub(super) names: StringRecord,
     /// Index of the table's first row, after any title.
     pub(super) first: usize,
-    /// Index of the first data row.
+    /// Index of the first row below the header.
     pub(super) first_data: usize,
+    /// Number of rows from there on that seem to explain the columns.
+    pub(super) explanations: usize,
+    /// Whether the header has a space after each separator, which is then no part of any cell.
+    pub(super) is_padded: bool,
     /// Number of lines before the table.
     pub(super) above: usize,
     /// Whether the table's first row has group headings, and the names are in the second.
@@ -53,7 +58,10 @@ pub(super) struct TableLayout {
 /// The start of a table, parsed with one candidate separator.
 struct CandidateSplit {
     dialect: Dialect,
+    /// The records with their cells trimmed.
     records: Vec<(usize, ByteRecord)>,
+    /// Whether the first row has a space after each separator.
+    is_padded: bool,
     /// Index of the first row that has several cells or a known question column name. This skips
     /// titles, which have one cell.
     first: Option<usize>,
@@ -68,29 +76,38 @@ impl TableLayout {
     pub(super) fn is_even(start: &[u8]) -> bool {
         let mut splits = SEPARATORS
             .iter()
-            .map(|separator| CandidateSplit::by(start, *separator));
+            .map(|separator| CandidateSplit::by(start, *separator, Repairs::ALL));
         splits.any(|split| split.is_even && split.records.len() >= MIN_CONSISTENT_ROWS)
     }
 
     /// Detects the layout. If several separators fit equally well, the first one wins.
-    pub(super) fn detect(start: &[u8], separators: &[u8], options: &ReaderOptions) -> Self {
+    pub(super) fn detect(start: &[u8], separators: &[u8], how: &FileReading) -> Self {
+        let options = how.options;
         let splits = separators
             .iter()
             .rev()
-            .map(|separator| CandidateSplit::by(start, *separator));
+            .map(|separator| CandidateSplit::by(start, *separator, how.repairs));
         let best = splits.max_by_key(|split| {
-            let first = split.first.map(Reverse);
+            // A valid table of one column isn't split because some of its texts have a semicolon.
+            let is_one_column = options.verbatim
+                && split.dialect.separator == separators[0]
+                && split.dialect.quoting == Quoting::Standard { columns: 1 };
+            let first = split.first.or(is_one_column.then_some(0)).map(Reverse);
             // Text has many commas, so a file that is known to have tabs is split at those.
             let is_expected = options.more_table_layouts
                 && separators[0] == b'\t'
-                && split.dialect.separator == b'\t';
+                && split.dialect.separator == b'\t'
+                && (split.first.is_some() || !is_one_column);
             (split.is_even, first, is_expected, split.cells)
         });
-        let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0]));
+        let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0], how.repairs));
         let first = split.first.unwrap_or(0);
         let mut rows = split.records.into_iter().skip(first);
         let (above, names) = rows.next().unwrap_or_default();
-        let mut names = StringRecord::from_byte_record_lossy(names);
+        let names = names
+            .iter()
+            .map(|name| split.dialect.within_single_quotes(name).unwrap_or(name));
+        let mut names = StringRecord::from_byte_record_lossy(names.collect());
         let rest = rows.map(|(_, row)| StringRecord::from_byte_record_lossy(row));
         let mut rest: Vec<StringRecord> = rest.collect();
         let mut has_headings = false;
@@ -102,16 +119,16 @@ impl TableLayout {
             has_headings = true;
         }
         let lacks_header = split.first.is_some() && is_data(&names, &rest, options);
-        let (names, rows) = if lacks_header {
-            (by_place(&names, &rest), 0)
-        } else {
-            (names, 1 + explanations(&rest))
-        };
+        if lacks_header {
+            names = by_place(&names, &rest);
+        }
         Self {
             dialect: split.dialect,
             names,
             first,
-            first_data: first + usize::from(has_headings) + rows,
+            first_data: first + usize::from(has_headings) + usize::from(!lacks_header),
+            explanations: if lacks_header { 0 } else { explanations(&rest) },
+            is_padded: split.is_padded && !lacks_header,
             has_headings,
             above,
             is_ragged: lacks_header
@@ -132,13 +149,17 @@ impl TableLayout {
 }
 
 impl CandidateSplit {
-    fn by(start: &[u8], separator: u8) -> Self {
-        let dialect = Dialect::detect(start, separator);
-        let records = Records::new(start, dialect, Default::default());
-        let records = records
-            .take(HEADER_SEARCH_ROWS + SAMPLE)
-            .filter_map(Result::ok);
-        let records: Vec<(usize, ByteRecord)> = records.collect();
+    fn by(start: &[u8], separator: u8, repairs: Repairs) -> Self {
+        let dialect = Dialect::detect(start, separator, repairs);
+        let written: Vec<(usize, ByteRecord)> =
+            Records::new(start, dialect, FileReading::default())
+                .take(HEADER_SEARCH_ROWS + SAMPLE)
+                .filter_map(Result::ok)
+                .collect();
+        let records: Vec<(usize, ByteRecord)> = written
+            .iter()
+            .map(|(line, record)| (*line, trimmed(record)))
+            .collect();
         let filled = |record: &ByteRecord| record.iter().filter(|cell| !cell.is_empty()).count();
         let is_name = |cell: &[u8]| std::str::from_utf8(cell).is_ok_and(is_question);
         let mut firsts = records.iter().take(HEADER_SEARCH_ROWS);
@@ -154,9 +175,19 @@ impl CandidateSplit {
             first,
             cells,
             is_even,
+            is_padded: first.is_some_and(|first| is_padded(&written[first].1)),
             records,
         }
     }
+}
+
+fn is_padded(row: &ByteRecord) -> bool {
+    let mut later = row
+        .iter()
+        .skip(1)
+        .filter(|cell| !cell.is_empty())
+        .peekable();
+    later.peek().is_some() && later.all(|cell| cell.starts_with(b" "))
 }
 
 fn below_headings(first: &StringRecord, rest: &[StringRecord]) -> Option<StringRecord> {

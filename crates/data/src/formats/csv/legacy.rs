@@ -5,6 +5,7 @@
 use std::{cmp::Reverse, io::BufRead as _};
 
 use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
+use tina_config::Repair;
 
 use super::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row};
 use crate::{
@@ -13,7 +14,7 @@ use crate::{
     rows::{RawRow, Rows},
 };
 
-pub(super) fn rows(mut input: Text, name: &str, _: &FileReading) -> Result<Rows, DataError> {
+pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     let file = name.to_owned();
     let unreadable = move |error| DataError::unreadable(&file, error);
     let start = input.fill_buf().map_err(&unreadable)?;
@@ -23,10 +24,12 @@ pub(super) fn rows(mut input: Text, name: &str, _: &FileReading) -> Result<Rows,
     };
     input.consume(skipped);
 
+    let how = how.clone();
+    let trims = how.repairs.has(Repair::Spaces);
     let mut reader = ReaderBuilder::new()
         .delimiter(separator)
         .flexible(true)
-        .trim(Trim::All)
+        .trim(if trims { Trim::All } else { Trim::Headers })
         .from_reader(input);
     let failed = move |error: csv::Error| unreadable(std::io::Error::other(error));
     let header = reader.byte_headers().map_err(&failed)?.clone();
@@ -36,9 +39,9 @@ pub(super) fn rows(mut input: Text, name: &str, _: &FileReading) -> Result<Rows,
             Ok(record) if is_nothing(&record) => None,
             Ok(record) => {
                 let number = record.position().map_or(0, csv::Position::record);
-                let number = usize::try_from(number).unwrap_or(usize::MAX);
-                let row = row(&header, &record);
-                Some(Ok(RawRow::ready(above + number + 1, row)))
+                let number = above + usize::try_from(number).unwrap_or(usize::MAX) + 1;
+                let row = row(&header, &record, number, &how);
+                Some(Ok(RawRow::ready(number, row)))
             }
             Err(error) => Some(Err(failed(error))),
         },

@@ -1,19 +1,20 @@
-//! A lenient CSV parser that tolerates the quoting errors of hand-edited files and common
-//! exporters.
+//! Splits a table into records. A valid file is read by its standard. Any other is read leniently,
+//! which tolerates the quoting errors of hand-edited files and common exporters.
 
 use std::{
     borrow::Cow,
     collections::VecDeque,
     io::{BufRead, Result},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::atomic::Ordering,
 };
 
 use csv::ByteRecord;
+use tina_config::Repair;
 
-/// Maximum number of lines in one quoted field.
+use super::standard::{Delimiters, Violation, without_line_end};
+use crate::{Repairs, formats::reading::FileReading};
+
+/// Maximum number of lines in one quoted field of a file that is read leniently.
 const MAX_LINES: usize = 10_000;
 /// The number of consecutive lines inside a quoted field that must look like table rows before the
 /// parser treats the opening quote as a literal character. The limit for TSV is lower, because
@@ -33,6 +34,31 @@ pub(super) struct Dialect {
     line_end: u8,
     /// The quote character, which is `"` or `'`.
     quote: u8,
+    pub(super) quoting: Quoting,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Quoting {
+    /// The file starts as RFC 4180 demands. Only a later row that doesn't is read leniently.
+    Standard {
+        columns: usize,
+    },
+    /// Quotes are ordinary characters.
+    None,
+    Lenient,
+}
+
+impl Quoting {
+    fn detect(start: &[u8], delimiters: Delimiters) -> Self {
+        // The start of a file may end anywhere in a line.
+        let end = memchr::memrchr(delimiters.line_end, start);
+        let lines = &start[..end.unwrap_or(start.len())];
+        match delimiters.check(lines) {
+            (_, Some(_)) if delimiters.is_unquoted_tsv(lines) => Self::None,
+            (columns, None | Some(Violation::Unclosed)) => Self::Standard { columns },
+            (_, Some(_)) => Self::Lenient,
+        }
+    }
 }
 
 /// The positions of a field's closing quote and of the unescaped quotes before it.
@@ -43,7 +69,7 @@ struct Marks {
 
 impl Dialect {
     /// Detects the dialect from the start of the file.
-    pub(super) fn detect(start: &[u8], separator: u8) -> Self {
+    pub(super) fn detect(start: &[u8], separator: u8, repairs: Repairs) -> Self {
         let is_escaped =
             |three: &[u8]| three.starts_with(b"\\\"") && three[2].is_ascii_alphanumeric();
         // Classic Mac OS ends lines with a lone carriage return.
@@ -58,11 +84,41 @@ impl Dialect {
         let cells = lines.flat_map(|line| line.split(|byte| *byte == separator));
         let closed = cells.filter(|cell| cell.trim_ascii_end().ends_with(b"'"));
         let has_single = opened(b'\'').min(closed.count()) > 2 * opened(b'"') + 1;
+        let line_end = if is_old { b'\r' } else { b'\n' };
+        let quoting = if repairs.has(Repair::Quotes) {
+            Quoting::Lenient
+        } else {
+            Quoting::detect(
+                start,
+                Delimiters {
+                    separator,
+                    line_end,
+                },
+            )
+        };
         Self {
             separator,
             quote: if has_single { b'\'' } else { b'"' },
             has_escapes: start.windows(3).any(is_escaped),
-            line_end: if is_old { b'\r' } else { b'\n' },
+            line_end,
+            quoting,
+        }
+    }
+
+    /// Returns the text within a cell's single quotes, if the file seems to quote with them, but is
+    /// valid without that guess.
+    pub(super) fn within_single_quotes(self, cell: &[u8]) -> Option<&[u8]> {
+        if self.quote != b'\'' || self.quoting == Quoting::Lenient {
+            return None;
+        }
+        cell.strip_prefix(b"'")?.strip_suffix(b"'")
+    }
+
+    /// The number of lines in a quoted field that, if they look like rows, show its quote to be stray.
+    fn max_rows_within(self) -> usize {
+        match self.separator {
+            b'\t' => TABBED_ROWS_WITHIN,
+            _ => ROWS_WITHIN,
         }
     }
 
@@ -132,13 +188,11 @@ pub(super) struct Records<R> {
     lines: usize,
     /// Number of cells in the previous row.
     cells: usize,
-    /// The 1-based line number of the first quoted field that appears to contain other table rows,
-    /// which suggests a stray quote. It is 0 if there is no such field.
-    doubtful: Arc<AtomicUsize>,
+    how: FileReading,
 }
 
 impl<R: BufRead> Records<R> {
-    pub(super) fn new(input: R, dialect: Dialect, doubtful: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(input: R, dialect: Dialect, how: FileReading) -> Self {
         let ahead = VecDeque::new();
         Self {
             input,
@@ -146,8 +200,22 @@ impl<R: BufRead> Records<R> {
             ahead,
             lines: 0,
             cells: 0,
-            doubtful,
+            how,
         }
+    }
+
+    /// Returns lines that were read ahead, so that they are read again.
+    fn put_back(&mut self, lines: Vec<Vec<u8>>) {
+        self.lines -= lines.len();
+        for line in lines.into_iter().rev() {
+            self.ahead.push_front(line);
+        }
+    }
+
+    /// Records the line of a quote that may be stray, unless an earlier one is recorded.
+    fn doubt(&self, line: usize) {
+        let first = &self.how.doubtful_line;
+        let _ = first.compare_exchange(0, line, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     fn line(&mut self) -> Result<Option<Vec<u8>>> {
@@ -164,14 +232,77 @@ impl<R: BufRead> Records<R> {
     }
 
     fn record(&mut self) -> Result<Option<(usize, ByteRecord)>> {
-        let mut text = loop {
+        let line = loop {
             match self.line()? {
                 Some(line) if line.iter().all(|byte| b"\r\n".contains(byte)) => {}
                 Some(line) => break line,
                 None => return Ok(None),
             }
         };
-        let (dialect, before) = (self.dialect, self.lines - 1);
+        let before = self.lines - 1;
+        let valid = match self.dialect.quoting {
+            Quoting::Standard { columns } => self.standard_record(&line, columns)?,
+            Quoting::None => Some(
+                without_line_end(&line)
+                    .split(|byte| *byte == b'\t')
+                    .collect(),
+            ),
+            Quoting::Lenient => None,
+        };
+        let record = match valid {
+            Some(record) => record,
+            None => self.lenient_record(line)?,
+        };
+        self.cells = record.len();
+        Ok(Some((before, record)))
+    }
+
+    /// Reads the record that starts with the line `first`. Returns `None` if it isn't valid.
+    fn standard_record(&mut self, first: &[u8], columns: usize) -> Result<Option<ByteRecord>> {
+        let dialect = self.dialect;
+        let delimiters = Delimiters {
+            separator: dialect.separator,
+            line_end: dialect.line_end,
+        };
+        match delimiters.record(first) {
+            Ok((record, _)) if record.len() == columns => return Ok(Some(record)),
+            Err(Violation::Unclosed) => {}
+            _ => return Ok(None),
+        }
+
+        // Quotes come in pairs, so the record ends with the next line that has an odd number of them.
+        let number = self.lines;
+        let mut more = Vec::new();
+        while let Some(line) = self.line()? {
+            let quotes = memchr::memchr_iter(b'"', &line).count();
+            more.push(line);
+            if quotes % 2 == 1 {
+                break;
+            }
+        }
+        let text = [first, &more.concat()].concat();
+        let record = match delimiters.record(&text) {
+            Ok((record, [])) if record.len() == columns => record,
+            _ => {
+                self.put_back(more);
+                return Ok(None);
+            }
+        };
+
+        let is_row = |line: &[u8]| columns > 1 && dialect.cells(line) == columns;
+        if is_row(first) {
+            let within = more.iter().take_while(|line| is_row(line)).count();
+            if within >= dialect.max_rows_within() {
+                self.how.suspect(Repair::Quotes, number);
+            } else if within >= DOUBTFUL_ROWS {
+                self.doubt(number);
+            }
+        }
+        Ok(Some(record))
+    }
+
+    fn lenient_record(&mut self, mut text: Vec<u8>) -> Result<ByteRecord> {
+        let dialect = self.dialect;
         let mut record = ByteRecord::new();
         let mut at = 0;
         loop {
@@ -182,18 +313,15 @@ impl<R: BufRead> Records<R> {
             };
             let end = dialect.end(&text, close.unwrap_or(at));
             match close {
-                Some(close) => {
-                    record.push_field(dialect.unquoted(&text[open + 1..close]).trim_ascii())
-                }
-                None => record.push_field(text[at..end].trim_ascii()),
+                Some(close) => record.push_field(&dialect.unquoted(&text[open + 1..close])),
+                None => record.push_field(without_line_end(&text[at..end])),
             }
             if end == text.len() {
                 break;
             }
             at = end + 1;
         }
-        self.cells = record.len();
-        Ok(Some((before, record)))
+        Ok(record)
     }
 
     /// Finds the closing quote for the quote at `open`, appending further lines to `text` if the
@@ -217,10 +345,7 @@ impl<R: BufRead> Records<R> {
         };
         let dialect = self.dialect;
         let is_row = |line: &[u8]| cells > 1 && dialect.cells(line) == cells;
-        let max_rows = match self.dialect.separator {
-            b'\t' => TABBED_ROWS_WITHIN,
-            _ => ROWS_WITHIN,
-        };
+        let max_rows = dialect.max_rows_within();
         let (first, mut are_rows, mut within) = (text.len(), is_row(text), 0);
         let mut more = Vec::new();
         let mut found = None;
@@ -239,20 +364,18 @@ impl<R: BufRead> Records<R> {
         }
         if found.is_none() || within >= max_rows {
             text.truncate(first);
-            self.lines -= more.len();
-            more.into_iter()
-                .rev()
-                .for_each(|line| self.ahead.push_front(line));
+            self.put_back(more);
             return Ok(None);
         }
         if within >= DOUBTFUL_ROWS {
-            let line = self.lines - more.len();
-            let _ = self
-                .doubtful
-                .compare_exchange(0, line, Ordering::Relaxed, Ordering::Relaxed);
+            self.doubt(self.lines - more.len());
         }
         Ok(found)
     }
+}
+
+pub(super) fn trimmed(record: &ByteRecord) -> ByteRecord {
+    record.iter().map(<[u8]>::trim_ascii).collect()
 }
 
 impl<R: BufRead> Iterator for Records<R> {

@@ -4,7 +4,7 @@ use std::io::Cursor;
 
 use super::sheet::SheetRow;
 use crate::{
-    DataError, ReaderOptions,
+    DataError, ReaderOptions, Repairs,
     formats::{
         csv,
         field_names::is_question,
@@ -31,8 +31,10 @@ pub(super) struct Header {
     pub(super) names: Vec<String>,
     /// Index of the table's first row, after any title.
     first: usize,
-    /// Index of the first data row.
+    /// Index of the first row below the header.
     pub(super) first_data: usize,
+    /// Number of rows from there on that seem to explain the columns.
+    pub(super) explanations: usize,
 }
 
 impl Header {
@@ -52,8 +54,10 @@ impl Header {
             names = lower;
         }
         let mut first_data = first + 1;
+        let mut explanations = 0;
         if let Some((index, row)) = first_csv_row(&rows[first..])? {
-            first_data = first + index;
+            first_data = first + index.min(1);
+            explanations = index.saturating_sub(1);
             if index == 0 && row.len() == names.len() {
                 names = row.keys().cloned().collect();
             }
@@ -62,6 +66,7 @@ impl Header {
             names: unique(names),
             first,
             first_data,
+            explanations,
         })
     }
 
@@ -92,7 +97,12 @@ fn first_csv_row(rows: &[SheetRow]) -> Result<Option<(usize, Row)>, DataError> {
     }
     let name = "the sheet";
     let input = utf8(Cursor::new(text)).map_err(|error| DataError::unreadable(name, error))?;
-    let Some(first) = csv::rows(input, name, &FileReading::new(&WITHOUT_HEADINGS))?.next() else {
+    let Some(first) = csv::rows(
+        input,
+        name,
+        &FileReading::new(&WITHOUT_HEADINGS, Repairs::ALL),
+    )?
+    .next() else {
         return Ok(None);
     };
     let (number, row) = first?.parse();

@@ -14,13 +14,23 @@ const MAX_EMPTY_CELLS: usize = 50_000_000;
 pub(super) struct SheetRow {
     /// The row's number as the spreadsheet shows it.
     pub(super) number: usize,
+    /// The trimmed texts, from which the header is found.
     pub(super) cells: Vec<String>,
+    /// The cells that differ from their trimmed text, by their index in `cells`.
+    pub(super) originals: Vec<(usize, Data)>,
+}
+
+#[derive(Clone, Default)]
+struct Cell {
+    text: String,
+    /// The value, if it is an error or a string with spaces around it.
+    original: Option<Box<Data>>,
 }
 
 #[derive(Default)]
 pub(super) struct Sheet {
     /// The filled cells by row and column, which count from 0.
-    cells: BTreeMap<u32, BTreeMap<u32, String>>,
+    cells: BTreeMap<u32, BTreeMap<u32, Cell>>,
     merged: Vec<Dimensions>,
     /// The row and column of each formula whose result isn't in the file.
     unsaved_formulas: Vec<(u32, u32)>,
@@ -56,9 +66,18 @@ impl Sheet {
 
     fn insert(&mut self, (row, column): (u32, u32), cell: &Data) {
         let text = text(cell);
-        if !text.is_empty() {
-            self.cells.entry(row).or_default().insert(column, text);
+        if text.is_empty() {
+            return;
         }
+        let differs = match cell {
+            Data::String(written) => *written != text,
+            other => matches!(other, Data::Error(_)),
+        };
+        let original = differs.then(|| Box::new(cell.clone()));
+        self.cells
+            .entry(row)
+            .or_default()
+            .insert(column, Cell { text, original });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -113,10 +132,17 @@ impl Sheet {
         }
         let mut rows = Vec::new();
         for (index, mut row) in self.cells {
-            let cell = |column| row.remove(column).unwrap_or_default();
+            let mut cells = Vec::with_capacity(columns.len());
+            let mut originals = Vec::new();
+            for column in &columns {
+                let cell = row.remove(column).unwrap_or_default();
+                originals.extend(cell.original.map(|original| (cells.len(), *original)));
+                cells.push(cell.text);
+            }
             rows.push(SheetRow {
                 number: index as usize + 1,
-                cells: columns.iter().map(cell).collect(),
+                cells,
+                originals,
             });
         }
         Ok(rows)

@@ -100,6 +100,24 @@ fn read_table(table: &str) -> Vec<(usize, Value)> {
 }
 
 #[test]
+fn strings_stay_as_they_are_unless_a_repair_is_asked_for() {
+    let folder = tempfile::tempdir().unwrap();
+    let padded = r#"<c t="inlineStr"><is><t xml:space="preserve"> so </t></is>"#;
+    let table = format!("question;answer\nWhy?;{padded}\nquestion;answer\n0/0?;NaN");
+    let path = xlsx(folder.path(), &[("Data", &table)]);
+    let answers = |how: &FileReading| -> Value {
+        let rows = read(path.to_str().unwrap(), how).unwrap();
+        rows.iter().map(|(_, row)| row["answer"].clone()).collect()
+    };
+
+    let how = FileReading::default();
+    assert_eq!(answers(&how), json!([" so ", "answer", "NaN"]));
+    assert_eq!(how.repair_warnings().len(), 3);
+    let how = FileReading::new(how.options, crate::Repairs::ALL);
+    assert_eq!(answers(&how), json!(["so", null]));
+}
+
+#[test]
 fn cells_are_read_as_in_a_csv_export() {
     for (cell, expected) in [
         ("<c><v>8.0</v>", json!("8")),
@@ -194,7 +212,11 @@ fn a_label_that_is_merged_over_rows_is_in_each_of_them() {
     let folder = tempfile::tempdir().unwrap();
     let path = xlsx(folder.path(), &[("Data", &table)]);
     let labels = |options| -> Vec<Value> {
-        let rows = read(path.to_str().unwrap(), &FileReading::new(options)).unwrap();
+        let rows = read(
+            path.to_str().unwrap(),
+            &FileReading::new(options, options.repairs(&[])),
+        )
+        .unwrap();
         rows.iter().map(|(_, row)| row["label"].clone()).collect()
     };
     assert_eq!(

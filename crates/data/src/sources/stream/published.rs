@@ -17,6 +17,7 @@ fn read(
     let [question, answer] = fields;
     let format = RowFormat {
         options,
+        repairs: options.repairs(&[tina_config::Repair::EndMarkers]),
         ..RowFormat::new(question, answer, PromptTemplate::field("question"))
     };
     read_examples(&source, &format, BadRows::Fail).expect(text)

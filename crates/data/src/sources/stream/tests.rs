@@ -432,8 +432,15 @@ fn a_question_is_asked_with_the_text_that_it_is_about() {
     ] {
         assert_eq!(one(&row.replace('\n', " ")).0.prompt, prompt, "{row}");
     }
-    let cell = r#"{"context": "Ice is cold.", "question": "Is it?", "answers": "{'text': array(['yes'], dtype=object)}"}"#;
+    let cell = r#"{"context": "Ice is cold.", "question": "Is it?", "answers": "{'text': array(['yes'], dtype=object), 'answer_start': array([0])}"}"#;
     assert_eq!(one(cell).0.answer.text(), "yes");
+    let format = RowFormat {
+        repairs: crate::Repairs::from_list(&[tina_config::Repair::Literals]),
+        ..RowFormat::default()
+    };
+    let without_offsets = cell.replace(", 'answer_start': array([0])", "");
+    let read = read_text(&without_offsets, &format, BadRows::Fail).expect("a row");
+    assert_eq!(read.examples[0].answer.text(), "yes");
 }
 
 #[test]
