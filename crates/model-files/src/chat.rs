@@ -10,30 +10,18 @@ use minijinja::syntax::SyntaxConfig;
 use minijinja::value::Value;
 use minijinja::{Environment, Error, ErrorKind, context};
 use regex::Regex;
-use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use crate::error::{ModelError, Result};
 
+mod dialect;
 mod json;
 mod message;
 pub(crate) mod named;
 mod python;
 
+pub use dialect::TemplateDialect;
 pub use message::{ChatMessage, ChatRole, ChatToolCall};
-
-/// The rules by which a model's chat template and special tokens are read and rendered. A run records
-/// its dialect, and keeps it when it is resumed or forked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TemplateDialect {
-    /// Prompts equal those of `apply_chat_template`.
-    Transformers,
-    /// The rules of the releases that recorded no dialect. They keep carriage returns and null
-    /// fields, print values as minijinja does, and know neither `tool_use` templates nor all special
-    /// tokens.
-    Legacy,
-}
 
 #[derive(Clone, Debug)]
 pub struct ChatTemplate {
@@ -136,7 +124,8 @@ impl ChatTemplate {
     #[must_use]
     pub fn with_arguments(mut self, arguments: &serde_json::Map<String, Json>) -> Self {
         for (name, value) in arguments {
-            self.environment.add_global(name.clone(), from_json(value));
+            self.environment
+                .add_global(name.clone(), self.dialect.value(value));
         }
         self
     }
@@ -179,13 +168,12 @@ impl ChatTemplate {
         arguments: &serde_json::Map<String, Json>,
         add_generation_prompt: bool,
     ) -> Result<String> {
-        let messages = messages.iter();
-        let messages: Vec<Value> = match self.dialect {
-            TemplateDialect::Transformers => messages.map(normalized_message).collect(),
-            TemplateDialect::Legacy => messages.map(from_json).collect(),
-        };
+        let messages: Vec<Value> = messages
+            .iter()
+            .map(|one| self.dialect.message(one))
+            .collect();
         let arguments = arguments.iter();
-        let arguments = arguments.map(|(name, value)| (name.as_str(), from_json(value)));
+        let arguments = arguments.map(|(name, value)| (name.as_str(), self.dialect.value(value)));
         let arguments = Value::from_pairs(arguments);
         self.render_values(context! { messages, add_generation_prompt, ..arguments })
     }
@@ -199,30 +187,6 @@ impl ChatTemplate {
 /// Jinja2 reads every line ending of a template as a line feed, also inside a string.
 pub(crate) fn with_line_feeds(template: &str) -> String {
     template.replace("\r\n", "\n").replace('\r', "\n")
-}
-
-/// Converts a message as `transformers` does before rendering. Null fields are dropped, and the
-/// reasoning also gets the names `reasoning_content` and `thinking`.
-fn normalized_message(message: &Json) -> Value {
-    let Some(given) = message.as_object() else {
-        return from_json(message);
-    };
-    let reasoning = ["reasoning_content", "thinking", "reasoning"]
-        .iter()
-        .filter_map(|name| given.get(*name))
-        .find(|value| !value.is_null());
-
-    // A repeated name keeps its first position and its last value, as in a Python dict.
-    let mut fields = Vec::new();
-    fields.extend(reasoning.map(|text| ("thinking", text)));
-    fields.extend(given.iter().map(|(name, value)| (name.as_str(), value)));
-    fields.extend(reasoning.map(|text| ("reasoning_content", text)));
-    fields.retain(|(_, value)| !value.is_null());
-    Value::from_pairs(
-        fields
-            .into_iter()
-            .map(|(name, value)| (name, from_json(value))),
-    )
 }
 
 /// Replaces each `{% generation %}` block of a chat template with a block that has no effect.
@@ -255,23 +219,6 @@ fn failed(error: Error) -> ModelError {
         message.push_str(&format!(" (line {line} of the template)"));
     }
     ModelError::Template(message)
-}
-
-fn from_json(value: &Json) -> Value {
-    match value {
-        Json::Null => Value::from(()),
-        Json::Bool(value) => Value::from(*value),
-        Json::Number(number) => match (number.as_i64(), number.as_u64()) {
-            (Some(whole), _) => Value::from(whole),
-            (None, Some(whole)) => Value::from(whole),
-            (None, None) => Value::from(number.as_f64()),
-        },
-        Json::String(text) => Value::from(text),
-        Json::Array(items) => items.iter().map(from_json).collect(),
-        Json::Object(fields) => {
-            Value::from_pairs(fields.iter().map(|(name, value)| (name, from_json(value))))
-        }
-    }
 }
 
 /// Formats a time in UTC as Python's `strftime` does.
@@ -462,8 +409,9 @@ mod tests {
 
     #[test]
     fn the_legacy_dialect_prints_values_as_it_did() {
-        let text = "{{ 0.00001 }} {{ 'é' | tojson(ensure_ascii=true) }}";
-        assert_eq!(legacy(text).render(&[], true).unwrap(), "0.00001 \"é\"");
+        let text = "{{ small }} {{ 'é' | tojson(ensure_ascii=true) }} {{ '' is sequence }}";
+        let chat = legacy(text).with_arguments(json!({"small": 1e-5}).as_object().unwrap());
+        assert_eq!(chat.render(&[], true).unwrap(), "0.00001 \"é\" False");
     }
 
     #[test]

@@ -292,3 +292,33 @@ fn an_export_that_the_dtype_or_format_cannot_represent_is_rejected() {
         "{error}"
     );
 }
+
+#[test]
+fn exports_keep_the_tool_use_template_and_the_special_tokens() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str| folder.path().join(name);
+    write_model(&at("base"), "llama", DType::F32);
+    std::fs::create_dir(at("base/additional_chat_templates")).unwrap();
+    for (name, text) in [
+        ("chat_template.jinja", "a\r\n{{ mask_token }}"),
+        ("additional_chat_templates/tool_use.jinja", "b"),
+        ("special_tokens_map.json", r#"{"mask_token": "<|im_end|>"}"#),
+    ] {
+        std::fs::write(at("base").join(name), text).unwrap();
+    }
+
+    let export = Export::open(&ModelSource::Folder(at("base")), None, None).unwrap();
+    std::fs::create_dir(at("merged")).unwrap();
+    export.write_folder(&at("merged")).unwrap();
+    export.write_gguf(&at("merged.gguf"), "tiny").unwrap();
+
+    for written in [
+        ModelSource::Folder(at("merged")),
+        ModelSource::Gguf(at("merged.gguf")),
+    ] {
+        let chat = open(&written).unwrap().text.chat.unwrap();
+        let render = |variables: Value| chat.render_with(&[], variables.as_object().unwrap(), true);
+        assert_eq!(render(json!({})).unwrap(), "a\n<|im_end|>", "{written}");
+        assert_eq!(render(json!({"tools": [1]})).unwrap(), "b", "{written}");
+    }
+}

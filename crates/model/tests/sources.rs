@@ -536,6 +536,15 @@ fn a_repository_is_fetched_once_and_opens_from_the_cache_without_its_hub() {
             .all(|request| !request.contains(".safetensors")),
         "{requests:?}"
     );
+    for name in [
+        "special_tokens_map.json",
+        "additional_chat_templates/tool_use.jinja",
+    ] {
+        assert!(
+            requests.iter().any(|request| request.ends_with(name)),
+            "{requests:?}"
+        );
+    }
 
     let digest = open_elsewhere("hf:toy/model", &hub, cache, &[]).unwrap();
     assert_eq!(digest, digest_of(&model(false)));

@@ -3,6 +3,8 @@
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind};
 
+use super::python::is_scientific;
+
 /// The maximum nesting depth of a value that the `tojson` filter accepts.
 const MAX_DEPTH: usize = 64;
 
@@ -117,6 +119,7 @@ impl Style {
                     self.write(out, &value.get_item(key)?, depth + 1)
                 })?;
             }
+            _ if is_scientific(value) => out.push_str(&value.to_string()),
             other => return Err(invalid(format!("can't serialize a value of type {other}"))),
         }
         Ok(())
