@@ -5,8 +5,7 @@
 
 use std::{env, fs, os::unix::fs::symlink, path::Path, process::Command};
 
-use serde_json::Value;
-
+use super::fixtures::prepare_for_recipes;
 use crate::fixtures::{Bench, FOR_GPUS, Up, on_two_gpus};
 
 const SCALING_PAGE: &str = include_str!("../../docs/scaling.md");
@@ -38,14 +37,7 @@ fn commands<'a>(page: &'a str, words: &str) -> Vec<&'a str> {
 pub(super) fn repository() -> Bench {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
-    // The recipes' chat template starts with a BOS token.
-    let tokenizer = bench.path("model/tokenizer_config.json");
-    let text = fs::read_to_string(&tokenizer).unwrap();
-    let mut config: Value = serde_json::from_str(&text).unwrap();
-    config["bos_token"] = "<|im_start|>".into();
-    fs::write(&tokenizer, config.to_string()).unwrap();
-    let problems = (0..24).map(|n| format!("{{\"problem\": \"say {n}\", \"answer\": \"{n}\"}}\n"));
-    fs::write(bench.path("problems.jsonl"), problems.collect::<String>()).unwrap();
+    prepare_for_recipes(&bench);
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     symlink(root.join("deploy"), bench.path("deploy")).unwrap();
     fs::create_dir_all(bench.path("target/release")).unwrap();

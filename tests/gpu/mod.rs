@@ -4,6 +4,7 @@ mod doctor;
 mod documented_commands;
 mod driver_faults;
 mod fallback_to_torch;
+mod fixtures;
 mod forecast;
 mod memory;
 mod real_model;

@@ -4,7 +4,8 @@ use std::{fs, path::Path};
 
 use serde_json::{Value, json};
 
-use crate::fixtures::{Bench, Ended, FOR_GPUS, tina};
+use super::fixtures::{bench_of_family, change_json, prepare_for_recipes};
+use crate::fixtures::{Bench, Ended, tina};
 
 const SPOIL: &str = "TINA_GPU_EMULATOR_SPOIL";
 const CHECK: &str = "TINA_REAL_SIZE_CHECK";
@@ -20,28 +21,19 @@ const SMALL: [&str; 2] = ["sampling.max_tokens=8", "learner.micro_batch_tokens=3
 
 /// Returns a folder with a tiny model, whose `config.json` has these changes.
 fn bench(changes: &Value) -> Bench {
-    let bench = Bench::new();
-    bench.write_model(FOR_GPUS);
-    let change = |file: &str, changes: &Value| {
-        let path = bench.path(file);
-        let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        for (key, value) in changes.as_object().unwrap() {
-            config[key] = value.clone();
-        }
-        fs::write(path, config.to_string()).unwrap();
-    };
-    change("model/config.json", changes);
-    change(
+    let bench = bench_of_family(changes);
+    prepare_for_recipes(&bench);
+    change_json(
+        &bench,
         "model/config.json",
         &json!({ "max_position_embeddings": 1024 }),
     );
-    // The recipes' chat template starts with a BOS token.
-    let tokenizer = json!({ "bos_token": "<|im_start|>", "model_max_length": 1024 });
-    change("model/tokenizer_config.json", &tokenizer);
+    change_json(
+        &bench,
+        "model/tokenizer_config.json",
+        &json!({ "model_max_length": 1024 }),
+    );
     bench.write_weights(7);
-
-    let problems = (0..24).map(|n| format!("{{\"problem\": \"say {n}\", \"answer\": \"{n}\"}}\n"));
-    fs::write(bench.path("problems.jsonl"), problems.collect::<String>()).unwrap();
     bench
 }
 
@@ -84,12 +76,7 @@ fn train(bench: &Bench, name: &str, sets: &[&str], environment: &[(&str, &str)])
         .env("TINA_CACHE", bench.path("cache"))
         .envs(environment.iter().copied());
     // The emulator can need longer than the fixtures' usual deadline.
-    let output = command.output().unwrap();
-    Ended {
-        status: output.status.code(),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-    }
+    Ended::wait_for(&mut command)
 }
 
 /// Returns the most thread blocks that `kernel` has in the self-test, or the most rows of a matmul.
@@ -117,6 +104,18 @@ pub(super) fn largest_in_self_test(bench: &Bench, dtype: &str, kernel: &str) -> 
 /// Spoils the thread blocks of a kernel that the self-test doesn't have. Returns what went wrong,
 /// unless the run ends before its first step with a message that names `part`.
 fn miss(family: &Value, dtype: &str, defect: &str, part: &str) -> Option<String> {
+    miss_with(family, dtype, defect, part, &[])
+}
+
+/// Like [`miss`], with further settings for a kernel that [`LARGE`] gives no more thread blocks than
+/// the self-test does. Its defect would never strike.
+fn miss_with(
+    family: &Value,
+    dtype: &str,
+    defect: &str,
+    part: &str,
+    sets: &[&str],
+) -> Option<String> {
     let bench = bench(family);
     let (kernel, _) = defect.split_once(':').unwrap();
     let spoil = format!(
@@ -127,7 +126,7 @@ fn miss(family: &Value, dtype: &str, defect: &str, part: &str) -> Option<String>
     let ended = train(
         &bench,
         "spoilt",
-        &[&LARGE[..], &[&dtype]].concat(),
+        &[&LARGE[..], &[&dtype], sets].concat(),
         &[(SPOIL, &spoil)],
     );
 
@@ -214,13 +213,50 @@ fn a_defect_in_any_family_of_kernels_ends_a_run_and_its_part_is_named() {
 }
 
 #[test]
+#[ignore = "takes minutes; .ci/nightly runs it"]
+fn a_defect_in_copying_an_adapter_or_its_activations_is_not_taken_for_noise() {
+    // The emulator spoils other columns of the adapter in every second launch.
+    let cases = [
+        ("lora.rank=32", "repeating a forward pass"),
+        ("learner.micro_batch_tokens=1280", "the backward pass"),
+    ];
+    for (set, part) in cases {
+        assert_eq!(
+            miss_with(&json!({}), "bf16", "copy_columns:sign", part, &[set]),
+            None
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_wrong_rank_that_no_check_has_found_is_not_blamed_on_the_sampler_but_named() {
+    let bench = bench(&json!({}));
+    let workers = "rollout.workers=[{device='cuda:0'}]";
+    let sets = [&SMALL[..], &[workers]].concat();
+    let spoilt = [
+        ("TINA_GPU", "no-self-test"),
+        (SPOIL, "token_logprobs:sign:gpu=1"),
+    ];
+    let ended = train(&bench, "rank", &sets, &spoilt);
+
+    assert_eq!(ended.summary()["steps"], 3);
+    let warnings = ended
+        .stderr
+        .matches("a rank of the learner computes wrong log-probs");
+    assert_eq!(warnings.count(), 1, "{}", ended.stderr);
+}
+
+#[test]
 #[ignore = "slow; .ci/run runs it"]
 fn slow_healthy_gpus_pass_and_are_checked_again_only_for_another_driver() {
     let bench = bench(&json!({}));
     let is_checked = |name: &str, environment: &[(&str, &str)]| {
         let ended = train(&bench, name, &SMALL, environment);
         assert_eq!(ended.summary()["steps"], 3);
-        assert!(!ended.stderr.contains("real size"), "{}", ended.stderr);
+        for alarm in ["real size", "wrong log-probs"] {
+            assert!(!ended.stderr.contains(alarm), "{}", ended.stderr);
+        }
         let log = fs::read_to_string(bench.path(&format!("runs/{name}/logs/learner.log"))).unwrap();
         log.contains("the check at real size has finished")
     };

@@ -11,6 +11,7 @@ use std::{
 use serde_json::{Value, json};
 use tina_gpu_emulator::MACHINE_CODE_PREFIX;
 
+use super::fixtures::bench_of_family;
 use crate::fixtures::{Bench, FOR_GPUS, on_two_gpus, tina};
 
 const PTX: &str = include_str!("../../crates/model/src/cuda/kernels.ptx");
@@ -139,17 +140,6 @@ fn families() -> Vec<(Value, &'static str)> {
         (delta_net, "bf16"),
         (convolution, "bf16"),
     ]
-}
-
-fn bench_of_family(changes: &Value) -> Bench {
-    let bench = bench();
-    let path = bench.path("model/config.json");
-    let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    for (key, value) in changes.as_object().unwrap() {
-        config[key] = value.clone();
-    }
-    fs::write(path, config.to_string()).unwrap();
-    bench
 }
 
 #[test]

@@ -30,6 +30,13 @@ pub enum Part {
         module: String,
         tokens: usize,
     },
+    /// The error of a repeated pass is the number of values that have changed.
+    RepeatedForward {
+        tokens: usize,
+    },
+    RepeatedBackward {
+        tokens: usize,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -63,6 +70,20 @@ impl fmt::Display for Comparison {
                 return write!(
                     f,
                     "LoRA is broken, because a strong adapter leaves the logits unchanged or not finite"
+                );
+            }
+            Part::RepeatedForward { tokens } => {
+                let count = self.error;
+                return write!(
+                    f,
+                    "repeating a forward pass on {tokens} tokens changes {count} logits"
+                );
+            }
+            Part::RepeatedBackward { tokens } => {
+                let count = self.error;
+                return write!(
+                    f,
+                    "repeating a backward pass on {tokens} tokens changes {count} entries of the gradient"
                 );
             }
             Part::Prefill { tokens } => write!(

@@ -11,6 +11,7 @@
 //! - `sampling`: prefill, decoding and token sampling
 //! - `training`: the forward and the backward pass of a micro-batch
 //! - `finite_differences`: the gradient's definition
+//! - `repetition`: equal inputs give equal bits
 //! - `comparison`: the outcome of one comparison
 //! - `startup`: when a run does the check; `record`: remembers that a device has passed
 
@@ -18,6 +19,7 @@ mod comparison;
 mod finite_differences;
 mod inputs;
 mod record;
+mod repetition;
 mod sampling;
 mod startup;
 mod training;

@@ -7,9 +7,10 @@ use super::{
     Comparison, Part,
     comparison::Tolerance,
     inputs::{Inputs, logits_from},
+    repetition::repeat,
 };
 use crate::{
-    AllowedTokens, Device, Distribution, KvCache, PromptKv, SampleSpec,
+    Adapter, AllowedTokens, Device, Distribution, KvCache, PromptKv, SampleSpec,
     kernels::scatter::mix,
     vectors::{largest, logit_error, median},
 };
@@ -33,15 +34,18 @@ struct Text {
     expected: Vec<Vec<f32>>,
     /// The largest change of one of these rows that rounding causes.
     noise: f32,
+    repetition: Option<Comparison>,
 }
 
 impl Text {
     fn new(inputs: &Inputs<'_>, length: usize, seed: u64) -> Result<Self> {
         let tokens = inputs.text(length, seed)?;
         let prompt_tokens = length - steps(inputs);
-        let logits =
-            |adapter| logits_from(inputs.decoder, &tokens, prompt_tokens - 1, Some(adapter));
-        let expected = logits(&inputs.adapter)?;
+        let logits = |adapter: &Adapter| {
+            logits_from(inputs.decoder, &tokens, prompt_tokens - 1, Some(adapter))
+        };
+        let part = Part::RepeatedForward { tokens: length };
+        let (expected, repetition) = repeat(inputs, part, logits)?;
         let nudged = logits(&inputs.nudged)?;
         let noise = largest(expected.iter().zip(&nudged).map(|(a, b)| logit_error(a, b)));
         Ok(Self {
@@ -49,6 +53,7 @@ impl Text {
             prompt_tokens,
             expected,
             noise,
+            repetition,
         })
     }
 
@@ -112,6 +117,7 @@ pub(super) fn compare(inputs: &Inputs<'_>, rows: usize) -> Result<Vec<Comparison
             tolerance,
         });
     }
+    comparisons.extend(texts.into_iter().filter_map(|text| text.repetition));
     Ok(comparisons)
 }
 

@@ -3,7 +3,7 @@
 use candle_core::Tensor;
 use tina_model_files::{ModelError, Result, tensors::with_slices};
 
-use super::{Comparison, Part, comparison::Tolerance, inputs::Inputs};
+use super::{Comparison, Part, comparison::Tolerance, inputs::Inputs, repetition::repeat};
 use crate::{
     Adapter, Decoder, Device, Distribution, Dropout, ForwardOptions, Gradients, PackedRows,
     SavePolicy, Target,
@@ -188,12 +188,11 @@ fn compare_backward(
     let parts = batch.split(SMALLER_PASSES);
     let whole = [batch];
 
+    let in_parts = |adapter: &Adapter| gradient(decoder, &parts, &weights, adapter, dropout);
+    let (expected, repetition) = repeat(inputs, Part::RepeatedBackward { tokens }, in_parts)?;
+    let noises = matrix_errors(&expected, &in_parts(&inputs.nudged)?)?;
     let found = gradient(decoder, &whole, &weights, adapter, dropout)?;
-    let expected = gradient(decoder, &parts, &weights, adapter, dropout)?;
     let errors = matrix_errors(&expected, &found)?;
-    drop(found);
-    let nudged = gradient(decoder, &parts, &weights, &inputs.nudged, dropout)?;
-    let noises = matrix_errors(&expected, &nudged)?;
 
     let mut comparisons = Vec::new();
     for (module, layers) in inputs.modules() {
@@ -211,6 +210,7 @@ fn compare_backward(
             });
         }
     }
+    comparisons.extend(repetition);
     Ok(comparisons)
 }
 

@@ -110,8 +110,10 @@ fn largest_shares(report: &RealSizeReport) -> Vec<(&'static str, f64)> {
     let mut shares: Vec<(&'static str, f64)> = Vec::new();
     for comparison in &report.comparisons {
         let kind = match comparison.part {
-            // This one has no error to measure.
-            Part::Adapter => continue,
+            // These have no tolerance to use up.
+            Part::Adapter | Part::RepeatedForward { .. } | Part::RepeatedBackward { .. } => {
+                continue;
+            }
             Part::Prefill { .. } => "prefill",
             Part::Decoding { .. } => "decoding",
             Part::Sampling { .. } => "sampling",
