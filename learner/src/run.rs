@@ -196,6 +196,7 @@ impl LearnerRun {
         version: PolicyVersion,
     ) -> Result<Self, LearnerError> {
         let mut run = Self {
+            sampler_check: SamplerCheck::new(&model.settings.train),
             model,
             trainer,
             version,
@@ -204,7 +205,6 @@ impl LearnerRun {
             result: None,
             skipped: 0,
             probe_logprobs: Vec::new(),
-            sampler_check: SamplerCheck::default(),
             checkpoints,
             fallback: String::new(),
             saved: None,

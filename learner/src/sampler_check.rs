@@ -7,10 +7,12 @@
 
 use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
 
+use tina_base::late_warnings;
 use tina_model::{Adapter, ModelError};
 use tina_trainer::{TrainError, Trainer, TrainingSequence};
+use tracing::warn;
 
-use crate::{batch::Batch, error::LearnerError};
+use crate::{batch::Batch, error::LearnerError, settings::TrainSettings};
 
 /// Each earlier version keeps an adapter in the host's memory, so staler completions aren't checked.
 const MAX_EARLIER_VERSIONS: usize = 8;
@@ -20,7 +22,7 @@ const MAX_DIFFERENCE: f64 = 3.0;
 /// The differences of healthy tokens have a standard deviation far below this many nats.
 const TOKEN_DEVIATION: f64 = 1.0;
 /// The decision rests on at least this many of the worst completions and their tokens, if the step has
-/// them, so that one odd completion doesn't end a long run.
+/// them. The others dilute a short odd completion, but a long and very wrong one can still end the run.
 const MIN_SUSPECTS: usize = 4;
 const MIN_SUSPECT_TOKENS: usize = 256;
 /// An update skips the groups whose rewards are equal, which is just what a wrong sampler causes.
@@ -46,11 +48,13 @@ pub struct WrongSampler {
 }
 
 /// What the check keeps from one step to the next.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SamplerCheck {
     /// The adapters of the versions before the current one, oldest first. They have no copies on the GPU.
     earlier: VecDeque<Adapter>,
+    max_earlier: usize,
     steps_checked: u64,
+    has_warned_of_ranks: bool,
 }
 
 /// A step's completions, as the workers have sampled them.
@@ -78,6 +82,17 @@ impl SampledStep {
 }
 
 impl SamplerCheck {
+    /// Takes the run's own settings. A replayed step isn't checked, but later steps need its adapter.
+    pub(crate) fn new(settings: &TrainSettings) -> Self {
+        let is_on = settings.learner.max_logprob_mismatch > 0.0;
+        Self {
+            earlier: VecDeque::new(),
+            max_earlier: if is_on { MAX_EARLIER_VERSIONS } else { 0 },
+            steps_checked: 0,
+            has_warned_of_ranks: false,
+        }
+    }
+
     /// Remembers the adapter that a finished step began with.
     pub(crate) fn remember(
         &mut self,
@@ -85,7 +100,7 @@ impl SamplerCheck {
         max_staleness: u64,
     ) -> Result<(), ModelError> {
         self.earlier.push_back(adapter.without_copies()?);
-        while self.earlier.len() > MAX_EARLIER_VERSIONS.min(max_staleness as usize) {
+        while self.earlier.len() > self.max_earlier.min(max_staleness as usize) {
             self.earlier.pop_front();
         }
         Ok(())
@@ -105,6 +120,10 @@ impl SamplerCheck {
         let mut suspects = worst(screened, limit);
         if !Mismatch::new(&suspects).exceeds(limit) {
             return Ok(());
+        }
+
+        if trainer.options.ranks.is_some() && !self.has_warned_of_ranks {
+            self.check_ranks(trainer, sampled, &suspects, limit)?;
         }
 
         // Most stale completions are as old as they may be, so the oldest version is tried first.
@@ -129,6 +148,47 @@ impl SamplerCheck {
             mismatch: mismatch.mean(),
             allowed: mismatch.allowed(limit),
         }))
+    }
+
+    /// Warns if this rank doesn't confirm the log-probs that the update has used. Scoring again would
+    /// otherwise clear the sampler, and hide that another rank is wrong.
+    fn check_ranks(
+        &mut self,
+        trainer: &Trainer,
+        sampled: &SampledStep,
+        suspects: &[Suspect],
+        limit: f64,
+    ) -> Result<(), TrainError> {
+        let sequences: Vec<_> = suspects
+            .iter()
+            .map(Suspect::with_computed_logprobs)
+            .collect();
+        let own = score(trainer, &sampled.adapter, &sequences)?;
+        let pairs = sequences.iter().zip(&own);
+        let compared: Vec<_> = pairs
+            .map(|(sequence, own)| Suspect::new(sequence, own))
+            .collect();
+        let mismatch = Mismatch::new(&compared);
+        if !mismatch.exceeds(limit) {
+            return Ok(());
+        }
+
+        let other_cause = match trainer.options.dropout {
+            Some(_) => ", unless lora.dropout changes them that much",
+            None => "",
+        };
+        let warning = format!(
+            "step {}: a rank of the learner computes wrong log-probs{other_cause}: those of {} completions \
+             in the update differ from the first rank's by {:.2} nats per token. The step was trained. Run \
+             `tina doctor --full` on each machine of the learner",
+            sampled.step,
+            compared.len(),
+            mismatch.mean()
+        );
+        warn!("{warning}");
+        late_warnings::add(warning);
+        self.has_warned_of_ranks = true;
+        Ok(())
     }
 
     /// Pairs the sequences with the current policy's log-probs. It leaves out those whose policy version
@@ -220,6 +280,14 @@ impl Suspect {
         };
         suspect.include(logprobs);
         suspect
+    }
+
+    /// Returns the sequence with the log-probs of [`Self::new`] in place of the sampler's.
+    fn with_computed_logprobs(&self) -> TrainingSequence {
+        TrainingSequence {
+            logprobs: self.ranges.iter().map(|range| *range.start()).collect(),
+            ..self.sequence.clone()
+        }
     }
 
     fn has_same_tokens(&self, other: &Self) -> bool {

@@ -14,7 +14,7 @@ use tina_model::Dropout;
 use tina_proto::v1::{LogprobsApart, PolicyVersion, StepMetrics, StepResult};
 use tina_trainer::{
     ForwardOutput, Loss, Optimizer, Progress, Snapshot, TrainError, TrainingSequence,
-    advantage::advantages, loss::LossStats,
+    advantage::advantages, loss::LossStats, ranks::RankAdapter,
 };
 use tracing::{debug, warn};
 
@@ -170,26 +170,8 @@ impl LearnerRun {
             add_cost(&mut metrics, &cost);
         }
 
-        // Subtract the KL penalty from the rewards, if it is applied there and not in the loss.
-        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl, reference.as_ref())?;
-        metrics.kl = rewards.mean_kl;
-        add_cost(&mut metrics, &rewards.cost);
-
-        // Turn the rewards into group-relative advantages, and give each token its loss weight.
-        let advantages = if train.algorithm.advantage_path.is_some() {
-            mean_given_advantages(&trained)
-        } else {
-            advantages(&rewards.by_group, train.advantage)
-        };
-        debug!(?advantages, "advantages of the batch, by group");
-        let mut sequences = weighted_sequences(&trained, train, &advantages);
-
-        // On-policy distillation adds a per-token term to the advantages.
-        if let Some(teacher) = &self.model.teacher {
-            let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, &mut sequences)?;
-            metrics.teacher_kl = kl;
-            add_cost(&mut metrics, &cost);
-        }
+        let (advantages, mut sequences) =
+            self.assign_advantages(&trained, reference.as_ref(), &mut metrics)?;
 
         let subsample = match train.algorithm.kl_subsample {
             Some(share) if loss.kl.in_loss() => Some(KlSubsample::apply(
@@ -232,6 +214,38 @@ impl LearnerRun {
             logprob_mismatch,
             advantages: advantages.concat(),
         })
+    }
+
+    /// Returns the advantages of each group, and the sequences with their tokens' loss weights.
+    fn assign_advantages(
+        &self,
+        batch: &Batch,
+        reference: Option<&RankAdapter>,
+        metrics: &mut StepMetrics,
+    ) -> Result<(Vec<Vec<f64>>, Vec<TrainingSequence>), LearnerError> {
+        let train = &self.model.settings.train;
+
+        // Subtract the KL penalty from the rewards, if it is applied there and not in the loss.
+        let rewards = Rewards::new(&self.trainer, batch, &train.loss.kl, reference)?;
+        metrics.kl = rewards.mean_kl;
+        add_cost(metrics, &rewards.cost);
+
+        // Turn the rewards into group-relative advantages, and give each token its loss weight.
+        let advantages = if train.algorithm.advantage_path.is_some() {
+            mean_given_advantages(batch)
+        } else {
+            advantages(&rewards.by_group, train.advantage)
+        };
+        debug!(?advantages, "advantages of the batch, by group");
+        let mut sequences = weighted_sequences(batch, train, &advantages);
+
+        // On-policy distillation adds a per-token term to the advantages.
+        if let Some(teacher) = &self.model.teacher {
+            let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, &mut sequences)?;
+            metrics.teacher_kl = kl;
+            add_cost(metrics, &cost);
+        }
+        Ok((advantages, sequences))
     }
 
     /// Fails if the workers' log-probs show that they haven't sampled from the policy.

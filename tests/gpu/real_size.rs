@@ -79,6 +79,10 @@ fn train(bench: &Bench, name: &str, sets: &[&str], environment: &[(&str, &str)])
     Ended::wait_for(&mut command)
 }
 
+fn warnings(bench: &Bench, run: &str) -> String {
+    fs::read_to_string(bench.path(&format!("runs/{run}/warnings.txt"))).unwrap_or_default()
+}
+
 /// Returns the most thread blocks that `kernel` has in the self-test, or the most rows of a matmul.
 pub(super) fn largest_in_self_test(bench: &Bench, dtype: &str, kernel: &str) -> usize {
     let log = bench.path("kernels.log");
@@ -232,19 +236,20 @@ fn a_defect_in_copying_an_adapter_or_its_activations_is_not_taken_for_noise() {
 #[ignore = "slow; .ci/run runs it"]
 fn slow_a_wrong_rank_that_no_check_has_found_is_not_blamed_on_the_sampler_but_named() {
     let bench = bench(&json!({}));
-    let workers = "rollout.workers=[{device='cuda:0'}]";
-    let sets = [&SMALL[..], &[workers]].concat();
-    let spoilt = [
-        ("TINA_GPU", "no-self-test"),
-        (SPOIL, "token_logprobs:sign:gpu=1"),
+    let one_worker = [
+        "rollout.workers=[{device='cuda:0'}]",
+        "learner.ranks=2",
+        "sampling.max_tokens=32",
     ];
-    let ended = train(&bench, "rank", &sets, &spoilt);
+    let spoilt = [("TINA_GPU", "no-self-test"), (SPOIL, "rms_norm:sign:gpu=1")];
+    let ended = train(&bench, "rank", &[&SMALL[..], &one_worker].concat(), &spoilt);
 
     assert_eq!(ended.summary()["steps"], 3);
-    let warnings = ended
-        .stderr
-        .matches("a rank of the learner computes wrong log-probs");
-    assert_eq!(warnings.count(), 1, "{}", ended.stderr);
+    let warnings = warnings(&bench, "rank");
+    let count = warnings
+        .matches("a rank of the learner computes wrong log-probs")
+        .count();
+    assert_eq!(count, 1, "{warnings}");
 }
 
 #[test]
@@ -254,8 +259,9 @@ fn slow_healthy_gpus_pass_and_are_checked_again_only_for_another_driver() {
     let is_checked = |name: &str, environment: &[(&str, &str)]| {
         let ended = train(&bench, name, &SMALL, environment);
         assert_eq!(ended.summary()["steps"], 3);
+        let warnings = warnings(&bench, name);
         for alarm in ["real size", "wrong log-probs"] {
-            assert!(!ended.stderr.contains(alarm), "{}", ended.stderr);
+            assert!(!warnings.contains(alarm), "{warnings}");
         }
         let log = fs::read_to_string(bench.path(&format!("runs/{name}/logs/learner.log"))).unwrap();
         log.contains("the check at real size has finished")

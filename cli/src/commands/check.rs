@@ -159,6 +159,9 @@ fn warn_of_settings(config: &RunConfig) {
     if let Some(warning) = missing_tracker_warning(config) {
         eprintln!("warning: {warning}");
     }
+    if let Some(warning) = config.nccl_warning() {
+        eprintln!("warning: {warning}");
+    }
     if let Some(warning) = config.kl_penalty_warning() {
         eprintln!("warning: {warning}");
     }

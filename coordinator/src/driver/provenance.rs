@@ -120,6 +120,7 @@ pub(super) fn warnings(config: &RunConfig, training: &Training) -> Vec<String> {
     let record = &training.record;
     let mut warnings = Vec::from_iter(record.initial_tokenizer_warning().map(str::to_owned));
     warnings.extend(record.template_warnings(config));
+    warnings.extend(config.nccl_warning());
     warnings.extend(config.kl_penalty_warning().map(str::to_owned));
     if !config.has_teacher() && config.teacher.weight != 1.0 {
         warnings.push(

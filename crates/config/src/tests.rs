@@ -677,3 +677,13 @@ fn a_lost_backslash_is_told_with_what_to_write() {
     }
     assert!(parse(&text.replace("\"\\bsorry\\b\"", "'\\bsorry\\b'"), &[]).is_ok());
 }
+
+#[test]
+fn nccl_on_a_device_of_pytorch_gets_a_warning() {
+    let warning = |overrides: &[&str]| parse(SMALL, overrides).unwrap().nccl_warning();
+    let nccl = "cluster.adapter_transport=nccl";
+    let worker = "rollout.workers=[{device='torch:cuda:1'}]";
+    assert!(warning(&[nccl, worker]).unwrap().contains("torch:cuda:1"));
+    assert_eq!(warning(&[worker]), None);
+    assert_eq!(warning(&[nccl, "learner.device=cuda:0"]), None);
+}

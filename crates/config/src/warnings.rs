@@ -1,6 +1,8 @@
 //! Warnings about settings that are valid, but don't do what their names suggest.
 
-use crate::{KlEstimator, KlIn, RunConfig};
+use tina_base::device::DeviceName;
+
+use crate::{AdapterTransport, KlEstimator, KlIn, RunConfig};
 
 impl RunConfig {
     /// Returns a warning if the KL penalty can't keep the policy near the reference model, or if
@@ -32,5 +34,19 @@ impl RunConfig {
             );
         }
         None
+    }
+
+    /// Returns a warning if a device that would send or receive adapters over NCCL uses PyTorch.
+    pub fn nccl_warning(&self) -> Option<String> {
+        if self.cluster.adapter_transport != AdapterTransport::Nccl {
+            return None;
+        }
+        let workers = self.rollout.workers.iter().map(|worker| worker.device);
+        let mut devices = [self.learner.device].into_iter().chain(workers);
+        let device = devices.find(|device| matches!(device, DeviceName::Torch(_)))?;
+        Some(format!(
+            "cluster.adapter_transport = \"nccl\" has no effect on {device}, because the PyTorch backend \
+             transfers adapters only over gRPC; remove the key, or use cuda:N"
+        ))
     }
 }

@@ -128,7 +128,7 @@ fn completions_from_before_a_restart_are_not_checked_without_their_adapter() {
     let first = sampled(&run);
     run.step(&first, &Progress::default()).unwrap();
 
-    run.sampler_check = super::SamplerCheck::default();
+    run.sampler_check = super::SamplerCheck::new(&fast_and_pipelined());
     let stale = with_staleness(first, &run);
     assert!(!is_refused(&mut run, &stale));
 }
@@ -177,4 +177,24 @@ fn a_recorded_step_is_replayed_whatever_its_sampler_did() {
     };
     run.replay(&wrong, recorded, &Progress::default()).unwrap();
     assert_eq!(run.version.step, 1);
+}
+
+#[test]
+fn adapters_are_kept_only_if_the_check_is_on_and_then_also_in_a_replay() {
+    for (limit, kept) in [(0.2, 2), (0.0, 0)] {
+        let mut settings = fast_and_pipelined();
+        settings.learner.max_logprob_mismatch = limit;
+        let mut run = trainer(settings);
+        let mut config = config();
+        config.algorithm.max_staleness = 2;
+        let recorded = RecordedSettings {
+            config,
+            probe: Vec::new(),
+        };
+
+        run.replay(&sampled(&run), recorded, &Progress::default())
+            .unwrap();
+        run.step(&sampled(&run), &Progress::default()).unwrap();
+        assert_eq!(run.sampler_check.earlier.len(), kept);
+    }
 }
