@@ -20,9 +20,9 @@ import sys
 import tempfile
 import traceback
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TextIO
 
-MODULES = ["torch", "transformers.modeling_utils", "transformers.models.llama.modeling_llama"]
+MODULES = ["torch", "transformers.modeling_utils", "transformers.models.llama.modeling_llama", "peft"]
 # transformers reads this variable when it is imported, so a fork would ignore another value.
 READ_AT_IMPORT = "HF_MODULES_CACHE"
 STANDARD_STREAMS = [0, 1, 2]
@@ -100,9 +100,13 @@ def supervise_in_fork(connection: socket.socket) -> None:
         os._exit(status)
 
 
-def serve(command: list[str]) -> int:
+def preload() -> None:
     for module in MODULES:
         importlib.import_module(module)
+
+
+def serve(command: list[str], output: TextIO | None = None, errors: TextIO | None = None) -> int:
+    preload()
     # Otherwise each fork's garbage collector would touch, and thereby copy, all that was imported.
     gc.freeze()
 
@@ -114,7 +118,9 @@ def serve(command: list[str]) -> int:
         launcher.write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
         launcher.chmod(0o700)
 
-        child = subprocess.Popen(command, env={**os.environ, "TINA_PYTHON": str(launcher)})
+        child = subprocess.Popen(
+            command, stdout=output, stderr=errors, env={**os.environ, "TINA_PYTHON": str(launcher)}
+        )
         while has_input_before_end(listener, child.pid):
             with listener.accept()[0] as connection:
                 supervise_in_fork(connection)

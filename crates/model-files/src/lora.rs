@@ -8,7 +8,6 @@ use serde_json::json;
 use crate::{
     config::{FAMILIES, ModelConfig, StoredMatrix},
     error::{ModelError, Result},
-    lora_targets::LoraTarget,
     source::ModelSource,
 };
 
@@ -143,9 +142,14 @@ impl LoraConfig {
         let holding = |module| stored.iter().filter(move |m| m.modules.contains(module));
         let matrices = self.target_modules.iter().flat_map(holding);
         let targets = self.targets(model).unwrap_or_default();
-        let modules: Vec<&str> = match model.transformers {
-            Some(_) => targets.iter().map(LoraTarget::name).unique().collect(),
-            None => matrices.map(StoredMatrix::name).unique().collect(),
+        // PEFT adapts whatever has one of these names, also in a vision encoder or among fused
+        // experts. Only a full path is unambiguous there.
+        let has_other_modules =
+            model.transformers.is_some() || model.for_text().architecture != model.architecture;
+        let modules: Vec<&str> = if has_other_modules {
+            targets.iter().map(|target| target.path.as_str()).collect()
+        } else {
+            matrices.map(StoredMatrix::name).unique().collect()
         };
         let (base_model, revision) = match base_model {
             ModelSource::Hub { repo, revision } => (repo.clone(), revision.as_deref()),
@@ -365,6 +369,28 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(error.contains("alora_invocation_tokens = [7,8]"), "{error}");
+    }
+
+    #[test]
+    fn a_model_with_a_vision_encoder_has_its_targets_named_by_path() {
+        let lora = config(json!({})).unwrap();
+        let targets = |model_type: &str| {
+            let model = json!({
+                "model_type": model_type, "vocab_size": 8, "hidden_size": 8, "intermediate_size": 8,
+                "num_hidden_layers": 1, "num_attention_heads": 1,
+            });
+            let model = ModelConfig::from_hf_json(&model.to_string()).unwrap();
+            let text = lora.peft_json(&"model".parse().unwrap(), &model);
+            assert_eq!(LoraConfig::from_peft_json(&text).unwrap(), lora);
+            serde_json::from_str::<Value>(&text).unwrap()["target_modules"].take()
+        };
+
+        assert_eq!(targets("ministral3"), json!(["q_proj", "v_proj"]));
+        let paths = [
+            "model.language_model.layers.0.self_attn.q_proj",
+            "model.language_model.layers.0.self_attn.v_proj",
+        ];
+        assert_eq!(targets("mistral3"), json!(paths));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::{Error, installed};
 
 /// Each module imports only earlier ones.
-const MODULES: [(&str, &str); 16] = [
+const MODULES: [(&str, &str); 17] = [
     ("devices", include_str!("runner/devices.py")),
     ("fp16", include_str!("runner/fp16.py")),
     ("loading", crate::DESCRIPTION_SOURCE),
@@ -32,6 +32,7 @@ const MODULES: [(&str, &str); 16] = [
     ("sampling", include_str!("runner/sampling.py")),
     ("training", include_str!("runner/training.py")),
     ("probe", include_str!("runner/probe.py")),
+    ("coverage", include_str!("runner/coverage.py")),
     ("progress", include_str!("runner/progress.py")),
     ("calls", include_str!("runner/calls.py")),
     ("main", include_str!("runner/main.py")),

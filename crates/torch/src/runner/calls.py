@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from . import devices, loading, progress
+from . import coverage, devices, loading, progress
 from .adapters import Adapter
 from .distribution import Distribution, unpack_masks
 from .fp16 import Overflow
@@ -34,6 +34,10 @@ class Calls:
     policy: Policy
     abilities: Abilities
     sampler: Sampler
+    # These concern only training, so the first backward pass reports them.
+    training_warnings: list[str]
+    # The layers of adapters that have had a backward pass.
+    trained_layers: set[str]
 
     def __init__(self, report_progress: Callable[[], None] = lambda: None) -> None:
         self.report_progress = report_progress
@@ -87,6 +91,8 @@ class Calls:
         self.sampler = Sampler(self.policy, self.abilities.batching, acceleration)
         self.sampler.try_acceleration()
         self.warnings += self.abilities.warnings
+        self.training_warnings = coverage.coverage_warnings(self.policy)
+        self.trained_layers = set()
         self.loaded = {
             "dtype": dtype,
             "batching": self.abilities.batching.value,
@@ -254,8 +260,17 @@ class Calls:
 
     def backward(self, id: int, saved: int) -> None:
         logprob_grads = self._payload(torch.float32)
-        self.objects[id] = self._with_pass(saved, lambda own: own.backward(logprob_grads))
+        self.objects[id] = self._with_pass(saved, lambda own: self._gradients(own, logprob_grads))
         del self.objects[saved]
+
+    def _gradients(self, own: Pass, logprob_grads: torch.Tensor) -> torch.Tensor:
+        adapter = own.inputs.adapter
+        assert adapter is not None
+        if not self.trained_layers.issuperset(adapter.weights):
+            self.warnings += self.training_warnings + coverage.freeze_lost_layers(self.policy, list(adapter.weights))
+            self.trained_layers.update(adapter.weights)
+        coverage.check_trainable(self.policy, adapter)
+        return own.backward(logprob_grads)
 
     def add_gradients(self, own: int, other: int) -> None:
         self.objects[own] += self.objects[other]

@@ -1,5 +1,6 @@
 """Loads a model with transformers, and finds the layers that LoRA can adapt."""
 
+import functools
 import os
 from typing import Any
 
@@ -21,6 +22,10 @@ def trusts_remote_code() -> bool:
     return os.environ.get(TRUST_VARIABLE) == "1"
 
 
+def unsupported(config: Any, reason: str) -> Refusal:
+    return Refusal(f"this `{config.model_type}` model can't be used, because {reason}")
+
+
 def read_config(folder: str) -> Any:
     try:
         return transformers.AutoConfig.from_pretrained(folder, trust_remote_code=trusts_remote_code())
@@ -40,26 +45,60 @@ def auto_class(config: Any) -> Any:
         return transformers.AutoModelForCausalLM
     if type(config) in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
         return transformers.AutoModelForImageTextToText
-    raise Refusal(f"transformers has no causal language model of the type `{config.model_type}`")
+    # These have an audio encoder.
+    if type(config) in getattr(transformers, "MODEL_FOR_MULTIMODAL_LM_MAPPING", ()):
+        return transformers.AutoModelForMultimodalLM
+    raise unsupported(config, "transformers has no causal language model of this type")
 
 
 def load_model(folder: str, device: torch.device, dtype: str) -> Any:
-    model, report = auto_class(read_config(folder)).from_pretrained(
+    config = read_config(folder)
+    # The GPU kernels for MXFP4, in which gpt-oss is published, have no backward pass.
+    quantization = getattr(config, "quantization_config", None)
+    is_mxfp4 = isinstance(quantization, dict) and quantization.get("quant_method") == "mxfp4"
+    options = {"quantization_config": transformers.Mxfp4Config(dequantize=True)} if is_mxfp4 else {}
+
+    model, report = auto_class(config).from_pretrained(
         folder,
         dtype=DTYPES[dtype],
         device_map={"": device},
         trust_remote_code=trusts_remote_code(),
         use_safetensors=True,
         output_loading_info=True,
+        **options,
     )
     # transformers would fill missing weights with random numbers. Those of a vision encoder are never used.
-    used = {id(weight) for part in (text_decoder(model), model.get_output_embeddings()) for weight in part.parameters()}
+    used = {id(weight) for part in (text_decoder(model), lm_head(model)) for weight in part.parameters()}
     missing = [
         name for name, weight in model.named_parameters() if name in report["missing_keys"] and id(weight) in used
     ]
     if missing:
-        raise Refusal(f"the model's files lack {len(missing)} of its tensors, such as `{missing[0]}`")
+        raise unsupported(
+            config,
+            f"transformers doesn't find all of its tensors in its files ({len(missing)} are missing, such as "
+            f"`{missing[0]}`). Check that the files are complete, and belong to this config.json",
+        )
     return model
+
+
+def lm_head(model: Any) -> Any:
+    """Some multimodal models leave the head to the language model inside them."""
+    for module in model.modules():
+        if isinstance(module, transformers.PreTrainedModel) and module.get_output_embeddings() is not None:
+            return module.get_output_embeddings()
+    raise unsupported(model.config, "it has no LM head")
+
+
+def layer_configs(config: Any) -> list[Any]:
+    """Returns the text decoder's config, or one for each layer if they differ, as the head sizes of Gemma 4 do."""
+    text = config.get_text_config(decoder=True)
+    return list(text.per_layer_config) if getattr(text, "is_heterogeneous", False) else [text]
+
+
+def largest_size(config: Any, name: str, default: int) -> int:
+    """Returns a size of the text decoder. Memory is planned with it, so the largest of all layers counts."""
+    values = [getattr(layer, name, None) for layer in layer_configs(config)]
+    return max((value for value in values if isinstance(value, int) and value > 0), default=default)
 
 
 def text_decoder(model: Any) -> Any:
@@ -74,7 +113,9 @@ def decoder_layers(model: Any) -> dict[str, Any]:
     for path, module in model.named_modules():
         is_nested = path.startswith(tuple(f"{outer}." for outer in layers))
         if isinstance(module, torch.nn.ModuleList) and module in inside and not is_nested:
-            layers.update({f"{path}.{name}": layer for name, layer in module.named_children()})
+            # A list of single projections, such as Gemma 3n has, is no stack of layers.
+            blocks = {name: layer for name, layer in module.named_children() if any(True for _ in layer.children())}
+            layers.update({f"{path}.{name}": layer for name, layer in blocks.items()})
     return layers
 
 
@@ -100,13 +141,13 @@ def describe(folder: str) -> dict[str, Any]:
     config = read_config(folder)
     with torch.device("meta"):
         model = auto_class(config).from_config(config, trust_remote_code=trusts_remote_code())
-    text = config.get_text_config(decoder=True)
+    if model.config.is_encoder_decoder:
+        raise unsupported(config, "it is an encoder-decoder model")
+    if type(model).forward is torch.nn.Module.forward:
+        raise unsupported(config, "it consists of several models, and has no forward pass of its own")
 
-    def size(name: str, default: int) -> int:
-        value = getattr(text, name, None)
-        return value if isinstance(value, int) and value > 0 else default
-
-    vocab_size, hidden_size = model.get_output_embeddings().weight.shape
+    size = functools.partial(largest_size, config)
+    vocab_size, hidden_size = lm_head(model).weight.shape
     heads = size("num_attention_heads", 1)
     return {
         "vocab_size": vocab_size,

@@ -12,8 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 from . import fp16
 from .adapters import Adapters
-from .devices import Refusal
-from .loading import decoder_layers
+from .loading import decoder_layers, largest_size, lm_head, unsupported
 
 # The name of the cache depends on the model and on the version of transformers.
 CACHE_ARGUMENTS = ("cache", "cache_params", "past_key_values")
@@ -30,11 +29,8 @@ class Output:
 
 def query_size(model: Any) -> int:
     """Returns the size of a token's queries in all heads of a layer."""
-    config = model.config.get_text_config(decoder=True).to_dict()
-    heads, head_dim = config.get("num_attention_heads"), config.get("head_dim")
-    if isinstance(heads, int) and isinstance(head_dim, int):
-        return heads * head_dim
-    return int(model.get_output_embeddings().weight.shape[1])
+    size = largest_size(model.config, "num_attention_heads", 0) * largest_size(model.config, "head_dim", 0)
+    return size or int(lm_head(model).weight.shape[1])
 
 
 def masked_score(dtype: torch.dtype) -> float:
@@ -46,16 +42,21 @@ class Policy:
     def __init__(self, model: Any, device: torch.device) -> None:
         self.model = model.eval().requires_grad_(False)
         self.device = device
-        self.head = model.get_output_embeddings()
+        self.head = lm_head(model)
         self.layers = list(decoder_layers(model).values())
         self.layer_weights = sum(weight.numel() for layer in self.layers for weight in layer.parameters())
         self.query_size = query_size(model)
         self.adapters = Adapters(model)
+        # These layers of an adapter get no gradient as long as their B is zero (`coverage.py`).
+        self.frozen: set[str] = set()
         arguments = inspect.signature(model.forward).parameters
+        # The probe turns this off if the model doesn't count its positions from 0.
         self.takes_positions = "position_ids" in arguments
         self.cache_argument = next((name for name in CACHE_ARGUMENTS if name in arguments), CACHE_ARGUMENTS[-1])
         # Whether the model scales or caps what its head returns. The probe finds out.
         self.transforms_logits = True
+        # Whether a layer computes the same when it is called again. The probe finds out.
+        self.can_checkpoint = True
         # What attention saves for the backward pass, for each query and key in all layers. It is 0 if it is fused.
         self.score_bytes = 0
         self.is_fp16 = model.dtype is torch.float16
@@ -98,7 +99,7 @@ class Policy:
         with self.head.register_forward_pre_hook(keep_last_token):
             output = self.model(**inputs)
         if len(captured) != 1:
-            raise Refusal("this model doesn't compute its logits with one call of its LM head")
+            raise unsupported(self.model.config, "it doesn't compute its logits with one call of its LM head")
         return Output(captured[0], output.logits[:, -1], getattr(output, self.cache_argument, None))
 
     def logits(self, hidden: torch.Tensor) -> torch.Tensor:
@@ -112,7 +113,7 @@ class Policy:
     @contextlib.contextmanager
     def checkpointing(self, saved_layers: int) -> Iterator[None]:
         """Checkpoints all but the last `saved_layers` layers. That of transformers would also turn on dropout."""
-        layers = self.layers[: max(0, len(self.layers) - saved_layers)]
+        layers = self.layers[: max(0, len(self.layers) - saved_layers)] if self.can_checkpoint else []
         own_forwards = {layer: layer.forward for layer in layers if "forward" in vars(layer)}
         for layer in layers:
             layer.forward = functools.partial(checkpoint, layer.forward, use_reentrant=False)

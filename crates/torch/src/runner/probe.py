@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 from . import devices, fp16
 from .batch import is_mergeable
+from .loading import layer_configs, unsupported
 from .policy import Policy
 from .sampling import Batching, Continuation, Sampler
 from .training import Rows, Segment, packed_hidden, padded_hidden
@@ -39,6 +40,7 @@ WITHOUT_BATCHING = {
     "separate": "this model's cache doesn't work, so each token is sampled from the whole text, which is slow",
 }
 WITHOUT_PACKING = "this model can't pack sequences, so training computes a shared prompt once for each completion"
+WITHOUT_CHECKPOINTING = "this model's layers can't be checkpointed, so training may run out of memory"
 
 
 @dataclass
@@ -72,8 +74,17 @@ class ComputeInF32(TorchFunctionMode):
         return widened(func(*widened(args), **{name: widened(value) for name, value in kwargs.items()}))
 
 
+def plain_pass(policy: Policy, texts: list[list[int]]) -> torch.Tensor:
+    return policy.model(input_ids=policy.tensor(texts), use_cache=False).logits
+
+
 def plain_logits(policy: Policy) -> list[torch.Tensor]:
-    return [policy.model(input_ids=policy.tensor([text])).logits[0].float() for text in TEXTS]
+    return [plain_pass(policy, [text])[0].float() for text in TEXTS]
+
+
+def summary(error: Exception) -> str:
+    first_line = str(error).strip().partition("\n")[0]
+    return f"{type(error).__name__}: {first_line}"
 
 
 def relative_errors(found: torch.Tensor, expected: torch.Tensor) -> torch.Tensor:
@@ -128,8 +139,21 @@ class Reference:
         except Exception as error:
             if devices.is_out_of_memory(error) or isinstance(error, fp16.Overflow):
                 raise
-            first_line = str(error).strip().partition("\n")[0]
-            return f"{type(error).__name__}: {first_line}"
+            return summary(error)
+
+
+def check_text_alone(policy: Policy) -> None:
+    try:
+        logits = plain_pass(policy, TEXTS[:1])
+    except Exception as error:
+        if devices.is_out_of_memory(error):
+            raise
+        reason = f"transformers can't compute its logits from text alone ({summary(error)})"
+        raise unsupported(policy.model.config, reason) from error
+
+    policy.check_overflow(logits)
+    if not logits.isfinite().all():
+        raise devices.Refusal('the model\'s logits are not finite on this device: try model.dtype = "f32"')
 
 
 def check_fp16_range(policy: Policy, reference: Reference) -> None:
@@ -145,14 +169,21 @@ def check_causality(policy: Policy, reference: Reference) -> None:
     """Both passes have the same shape, so they use the same kernels."""
     first, second = TEXTS
     with reference.precision():
-        one = policy.model(input_ids=policy.tensor([first[:6], second])).logits
-        other = policy.model(input_ids=policy.tensor([second, first[:0:-1]])).logits
+        one = plain_pass(policy, [first[:6], second])
+        other = plain_pass(policy, [second, first[:0:-1]])
     policy.check_overflow(torch.cat([one, other]))
     if difference := reference.difference(one[0, :2], other[0, :2]):
-        raise devices.Refusal(
-            "this model's logits depend on later tokens or on other texts of a batch, "
-            f"so it is no causal language model ({difference})"
+        raise unsupported(
+            policy.model.config,
+            "its logits depend on later tokens or on other texts of a batch, "
+            f"so it is no causal language model ({difference})",
         )
+
+
+def counts_from_zero(policy: Policy, reference: Reference) -> bool:
+    """RoBERTa's positions, for example, start after its padding token. Such a model must number them itself."""
+    tokens, positions = policy.tensor(TEXTS[:1]), policy.tensor([range(len(TEXTS[0]))])
+    return reference.objection(lambda: policy.run(tokens, positions).last_logits, reference.logits[0][-1:]) is None
 
 
 def transforms_logits(policy: Policy) -> bool:
@@ -178,9 +209,9 @@ def decoded_logits(policy: Policy, batching: Batching) -> torch.Tensor:
 
 def longest_full_attention(policy: Policy) -> int:
     """A custom mask replaces a sliding window, which the short texts of the probe can't show."""
-    config = policy.model.config.get_text_config(decoder=True).to_dict()
+    entries = [entry for config in layer_configs(policy.model.config) for entry in config.to_dict().items()]
     endings = ("window", "window_size", "chunk_size", "max_position_embeddings", "n_positions")
-    limits = [value for name, value in config.items() if name.endswith(endings) and type(value) is int and value > 0]
+    limits = [value for name, value in entries if name.endswith(endings) and type(value) is int and value > 0]
     return min(limits, default=1 << 30)
 
 
@@ -205,30 +236,71 @@ def activation_bytes(policy: Policy) -> int:
     return sum(size for address, size in saved.items() if address not in weights) // length
 
 
+def embedding_gradient(policy: Policy, saved_layers: int) -> torch.Tensor | str:
+    """Returns the gradient of a text's embeddings, or the reason why it can't be computed."""
+    embedded = []
+
+    def track(_module: Any, _inputs: Any, output: torch.Tensor) -> torch.Tensor:
+        embedded.append(output.requires_grad_())
+        return output.clone()
+
+    try:
+        with (
+            torch.enable_grad(),
+            policy.model.get_input_embeddings().register_forward_hook(track),
+            policy.checkpointing(saved_layers),
+        ):
+            hidden = policy.run(policy.tensor(TEXTS[:1])).hidden
+        # A plain sum of normalized values could have no gradient.
+        weights = torch.arange(hidden.numel(), device=hidden.device).view(hidden.shape).cos().to(hidden.dtype)
+        return torch.autograd.grad(hidden, embedded[0], weights)[0].float()
+    except Exception as error:
+        if devices.is_out_of_memory(error):
+            raise
+        return summary(error)
+
+
+def checkpointing_objection(policy: Policy) -> str | None:
+    """A layer that changes a shared state, such as a cache, computes something else in the backward pass."""
+    expected = embedding_gradient(policy, len(policy.layers))
+    # Without any gradient there is nothing to compare. Such a model may still be sampled.
+    if isinstance(expected, str):
+        return None
+    found = embedding_gradient(policy, 0)
+    if isinstance(found, str):
+        return found
+
+    # Both passes use the same kernels, so they needn't be computed in f32.
+    difference = float((found - expected).norm() / expected.norm())
+    return f"the gradients differ by {difference:.1%}" if difference > TOLERANCES[policy.model.dtype] else None
+
+
 def choose_batching(policy: Policy, reference: Reference) -> tuple[Batching, list[str]]:
     """Returns the first way to decode that works, and a warning for each earlier one."""
     expected = torch.stack([logits[-1] for logits in reference.logits])
     warnings: list[str] = []
-    *shortcuts, plain = Batching
-    for batching in shortcuts:
+    for batching in Batching:
         objection = reference.objection(functools.partial(decoded_logits, policy, batching), expected)
         if objection is None:
             return batching, warnings
-        warnings.append(f"{WITHOUT_BATCHING[batching.value]} ({objection})")
-    return plain, warnings
+        if batching.value in WITHOUT_BATCHING:
+            warnings.append(f"{WITHOUT_BATCHING[batching.value]} ({objection})")
+
+    # There is no slower way to fall back on, so only a comparison in f32 may refuse the last one.
+    if reference.dtype is torch.float32:
+        raise unsupported(policy.model.config, f"sampling from it gives other logits than training ({objection})")
+    return Batching.UNCACHED, warnings
 
 
 @torch.no_grad()
 def probe(policy: Policy) -> Abilities:
-    logits = policy.model(input_ids=policy.tensor(TEXTS[:1])).logits
-    policy.check_overflow(logits)
-    if not logits.isfinite().all():
-        raise devices.Refusal('the model\'s logits are not finite on this device: try model.dtype = "f32"')
+    check_text_alone(policy)
     reference = Reference(policy)
     if policy.is_fp16:
         check_fp16_range(policy, reference)
     check_causality(policy, reference)
     policy.transforms_logits = transforms_logits(policy)
+    policy.takes_positions = policy.takes_positions and counts_from_zero(policy, reference)
 
     first, second = reference.logits
     expected = torch.cat([first, second[2:]])
@@ -236,13 +308,14 @@ def probe(policy: Policy) -> Abilities:
     if reference.dtype is torch.float32:
         objection = reference.objection(lambda: policy.logits(padded_hidden(policy, ROWS)), expected)
         if objection is not None:
-            raise devices.Refusal(
-                f"this model can't be trained, because a padded batch changes its logits ({objection})"
-            )
+            raise unsupported(policy.model.config, f"a padded batch changes its logits ({objection})")
 
     batching, warnings = choose_batching(policy, reference)
     max_packed = longest_full_attention(policy)
     if objection := reference.objection(lambda: policy.logits(packed_hidden(policy, ROWS)), expected):
         warnings.append(f"{WITHOUT_PACKING} ({objection})")
         max_packed = 0
+    if objection := checkpointing_objection(policy):
+        warnings.append(f"{WITHOUT_CHECKPOINTING} ({objection})")
+        policy.can_checkpoint = False
     return Abilities(batching, max_packed, activation_bytes(policy), warnings)

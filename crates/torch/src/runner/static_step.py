@@ -23,10 +23,13 @@ STATED_LENGTH = 1 << 20
 class PreallocatedLayer(DynamicLayer):  # type: ignore[misc]
     is_compileable = True
 
-    def __init__(self, keys: torch.Tensor, values: torch.Tensor, window: int | None, positions: torch.Tensor) -> None:
+    def __init__(
+        self, keys: torch.Tensor, values: torch.Tensor, window: int | None, positions: torch.Tensor, width: int
+    ) -> None:
+        """All positions are below `width`."""
         super().__init__()
         self.keys, self.values = keys, values
-        self.positions = positions
+        self.positions, self.width = positions, width
         self.is_sliding = window is not None
         self.is_initialized = True
 
@@ -38,7 +41,8 @@ class PreallocatedLayer(DynamicLayer):  # type: ignore[misc]
         return self.keys, self.values
 
     def get_mask_sizes(self, *_: Any, **__: Any) -> tuple[int, int]:
-        return self.keys.shape[2], 0
+        """A mask's rule may look positions up in a table, whose length is the sum of these two."""
+        return self.keys.shape[2], self.width - self.keys.shape[2]
 
     def get_seq_length(self) -> int:
         return STATED_LENGTH
@@ -149,7 +153,7 @@ class StaticStep:
         """
         positions = inputs[:, 1]
         layers = [
-            PreallocatedLayer(tensors[2 * index], tensors[2 * index + 1], window, positions)
+            PreallocatedLayer(tensors[2 * index], tensors[2 * index + 1], window, positions, columns.shape[0])
             for index, window in enumerate(windows)
         ]
         output = self.policy.model(

@@ -8,6 +8,7 @@ import torch
 from . import fp16
 from .adapters import Adapter
 from .distribution import Distribution, unpack_masks
+from .loading import unsupported
 from .policy import Policy, masked_score
 
 # A chunk of logits has at most this many values.
@@ -222,6 +223,9 @@ class Pass:
         """Returns the gradient of the adapter's parameters as one vector."""
         targets = self.inputs.targets
         assert targets is not None
+        if not self.hidden.requires_grad:
+            raise unsupported(self.policy.model.config, "PyTorch's autograd doesn't reach the adapter's layers")
+
         # Checkpointed layers are recomputed, and sampling may have used another adapter in the meantime.
         self.policy.adapters.activate(self.inputs.adapter, self.inputs.dropout)
         # A loss that isn't finite is no overflow of the model. The trainer skips its update, as in any type.
@@ -261,9 +265,15 @@ class Pass:
         return hidden_grads
 
     def _adapter_grads(self, hidden_grads: torch.Tensor) -> torch.Tensor:
-        assert self.inputs.adapter is not None
+        adapter = self.inputs.adapter
+        assert adapter is not None
         # An expert that no token was routed to has a gradient of zero.
         all_grads = torch.autograd.grad(
-            self.hidden, self.inputs.adapter.parameters, hidden_grads.to(self.hidden.dtype), materialize_grads=True
+            self.hidden, adapter.parameters, hidden_grads.to(self.hidden.dtype), materialize_grads=True
         )
-        return torch.cat([one.reshape(-1) for one in all_grads])
+        grads = list(all_grads)
+        for index, (path, lora) in enumerate(adapter.weights.items()):
+            # While B is zero, so is the gradient of A.
+            if path in self.policy.frozen:
+                grads[2 * index + 1] = grads[2 * index + 1] * lora.b.detach().any()
+        return torch.cat([one.reshape(-1) for one in grads])
