@@ -64,7 +64,8 @@ SCRIPTS = {
     ".ci/deny": "*Cargo.toml Cargo.lock deny.toml .ci/deny",
     CHECK_REFERENCES: "cli/* proto/* docs/commands.md docs/metrics.md .ci/metrics.ini .ci/references",
     ".ci/python": "python/* bench/figures/* bench/results/* .ci/* .github/workflows/ci.yml",
-    ".ci/torch": "crates/torch/* crates/model/src/torch/* python/tests/with_torch/* tests/*/torch.rs .ci/*torch*",
+    ".ci/torch": "crates/torch/* crates/model/src/torch/* python/tests/with_torch/* tests/*/torch.rs .ci/*torch* "
+    ".ci/architectures.py",
 }
 LINUX_SCRIPTS = {".ci/scripts", ".ci/kernels --check", ".ci/torch"}
 
