@@ -159,7 +159,7 @@ def compare(tina: str, model: Path, label: str) -> Counter[str]:
                 tokenize=False,
                 **request.variables,
             )
-        except Exception:  # A template can raise any of Python's errors.
+        except Exception:  # noqa: BLE001 - A template can raise any of Python's errors.
             counts["refused by transformers"] += 1
             continue
 
