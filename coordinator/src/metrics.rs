@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1;
-use tina_reply::ParsedReply;
+use tina_reply::{ParsedReply, ReplyFormat};
 use tina_results::{
     Completion, Group,
     answers::labels,
@@ -43,6 +43,7 @@ pub(crate) fn eval_record(
     done: &EvalDone,
     prompts: &[Arc<Prompt>],
     config: &RunConfig,
+    format: &ReplyFormat,
 ) -> v1::EvalRecord {
     let task = config.data.task;
     let all = || done.groups.iter().flatten();
@@ -98,7 +99,7 @@ pub(crate) fn eval_record(
                 .zip(tallies.iter().copied()),
         ),
         labels: labels_of(task, references.zip(tallies)),
-        metrics: task_metrics(task, outputs(done, prompts, config)),
+        metrics: task_metrics(task, outputs(done, prompts, config, format)),
     }
 }
 
@@ -106,11 +107,13 @@ fn outputs<'a>(
     done: &'a EvalDone,
     prompts: &'a [Arc<Prompt>],
     config: &RunConfig,
+    format: &'a ReplyFormat,
 ) -> Vec<Output<'a>> {
     let mut outputs = Vec::new();
     for (prompt, group) in prompts.iter().zip(&done.groups) {
         for scored in group {
-            let reply = ParsedReply::new(&scored.text, &prompt.text, config.reasoning_mode());
+            let reply =
+                ParsedReply::new(&scored.text, &prompt.text, format, config.reasoning_mode());
             outputs.push(Output {
                 input: &prompt.input,
                 is_correct: scored.correct,

@@ -201,6 +201,7 @@ impl EnvironmentFixture {
         let folder = tempfile::tempdir().unwrap();
         let text = text_model(folder.path());
         let format = ChatFormat {
+            checked: Default::default(),
             sampling: SamplingParams {
                 top_p: 1.0,
                 stop_token_ids: text.stop_token_ids.clone(),
@@ -467,6 +468,7 @@ async fn three_unresponsive_processes_fail_the_environment_with_the_log_tail() {
         system: None,
         tools: Vec::new(),
         reasoning: Default::default(),
+        checked: Default::default(),
     };
     let config = EnvironmentSection {
         command: ["sh", "-c", "echo no such game >&2; exit 1"]

@@ -29,7 +29,7 @@ fn has_number(question: &str) -> bool {
     };
     let reference = ReferenceAnswer::read(reference);
     let view = CompletionView {
-        reply: tina_reply::ParsedReply::new(answer, "", Default::default()),
+        reply: tina_reply::ParsedReply::without_template(answer, ""),
         tokens: CompletionTokens::Unknown,
         reference: &reference,
         truncated: false,

@@ -1,6 +1,7 @@
 //! Tests the training and serving of models that think before they answer.
 
 mod agreement;
+mod formats;
 mod runs;
 mod scripted;
 mod suites;

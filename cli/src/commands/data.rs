@@ -4,10 +4,11 @@ use std::{fmt, path::PathBuf};
 
 use serde::Serialize;
 use tina_base::device::DeviceName;
+use tina_chat::ReplyCheck;
 use tina_config::{RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
 use tina_data::{DataReport, Dataset, PromptRenderer, ReferenceReport, SourceReport, WINDOWS_NOTE};
-use tina_model::{ModelSource, Tokenizer};
+use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_reward::calls::display_reference;
 
 use crate::Failure;
@@ -49,6 +50,8 @@ struct DataSummary {
     /// Counts of the training and held-out examples by the kind of their reference answer.
     answers: ReferenceReport,
     prompts: Vec<RenderedPrompt>,
+    /// What Tina reads of the model's replies, in words.
+    replies: String,
 }
 
 /// Statistics of token counts. Percentiles use the nearest-rank method.
@@ -93,7 +96,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let data = load(&config, &renderer)?;
     config.settle_steps(data.train_len());
     let derived = tina_coordinator::fill_unset(&mut config, &text, &data);
-    let summary = summarize(&config, &data, &text.tokenizer)?;
+    let summary = summarize(&config, &data, &text)?;
     if args.json {
         println!("{}", serde_json::to_string(&summary)?);
     } else {
@@ -118,7 +121,7 @@ pub(crate) fn print_note(text: String) {
 fn summarize(
     config: &RunConfig,
     data: &Dataset,
-    tokenizer: &Tokenizer,
+    model: &TextModel,
 ) -> Result<DataSummary, Failure> {
     let answers = if config.has_environment() {
         ReferenceReport::default()
@@ -135,7 +138,8 @@ fn summarize(
         report: data.report().clone(),
         prompt_tokens: LengthStats::from_sorted(&data.report().prompt_tokens),
         answers,
-        prompts: first_prompts(data, tokenizer)?,
+        prompts: first_prompts(data, &model.tokenizer)?,
+        replies: ReplyCheck::new(model)?.describe(model.tokenizer.reply_format()),
     })
 }
 
@@ -237,6 +241,7 @@ fn words(summary: &DataSummary) -> String {
         "prompt length in tokens: {} to {}, mean {:.1}; p50 {}, p90 {}, p95 {}, p99 {}",
         all.min, all.max, all.mean, all.p50, all.p90, all.p95, all.p99
     ));
+    lines.push(format!("replies: {}", summary.replies));
     let kinds = summary.answers.kinds.iter();
     if kinds.len() > 0 {
         lines.push("reference answers by kind, with the first example of each kind:".to_owned());

@@ -10,8 +10,9 @@ use serde_json::{Map, Value, json};
 use tina_base::RoundId;
 use tina_config::RunConfig;
 use tina_coordinator::load_config;
-use tina_model::{ModelSource, Tokenizer};
-use tina_reply::{ParsedReply, ReasoningMode};
+use tina_data::PromptRenderer;
+use tina_model::{ModelSource, TextModel};
+use tina_reply::{ParsedReply, ReasoningMode, ReplyFormat};
 use tina_results::RewardValue;
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer, Reward, llm_judge::JudgeTask,
@@ -36,8 +37,8 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. reward.0.compat=tina
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Allow downloading the tokenizer of model.source to count tokens; the tokenizer of a local model is always
-    /// used
+    /// Allow downloading the tokenizer and chat template of model.source, to count tokens and to find
+    /// reasoning and tool calls; those of a local model are always used
     #[arg(long, alias = "fetch")]
     download: bool,
 }
@@ -54,7 +55,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     arguments::check_rewards(&config, &args.config).await?;
     config.fill_token_limits();
     let scorer = Scorer::start(&config, None, None);
-    let mut tokenizer = None;
+    let model = model_if_at_hand(&config, args.download)?;
     let compares = |reward: &Reward| reward.kind.rule().verifier().is_some();
     let needs_reference = config.reward.iter().any(compares);
     let (mut completions, mut group_of) = (Vec::new(), Vec::new());
@@ -71,14 +72,15 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
             ))
         };
         let (group, mut input) = read().map_err(|error: String| fail(error.into()))?;
-        count_tokens(&scorer, &config, args.download, &mut tokenizer, &mut input).map_err(fail)?;
+        count_tokens(&scorer, &config, model.as_ref(), &mut input).map_err(fail)?;
         group_of.push(groups.find(group, &input));
         completions.push(input);
     }
     let reasoning = config.reasoning_mode();
+    let format = model.as_ref().map(|model| model.tokenizer.reply_format());
     let with_groups = completions.iter().zip(&group_of);
     let views: Vec<_> = with_groups
-        .map(|(input, &group)| input.to_score(group, reasoning))
+        .map(|(input, &group)| input.to_score(group, input.parse(format, reasoning)))
         .collect();
     let mut judged = scorer.score_all(&views).await?;
     check_for_broken_reward(&judged)?;
@@ -90,7 +92,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         let (input, mut rewards): (Vec<&InputCompletion>, Vec<_>) = group.into_iter().unzip();
         let replies: Vec<ParsedReply<'_>> = input
             .iter()
-            .map(|input| ParsedReply::new(&input.text, &input.prompt, reasoning))
+            .map(|input| input.parse(format, reasoning))
             .collect();
         let task = JudgeTask {
             prompt: &input[0].prompt,
@@ -171,10 +173,20 @@ impl InputCompletion {
         }
     }
 
+    /// `format` is that of the config's model, if it is at hand.
+    fn parse<'a>(
+        &'a self,
+        format: Option<&'a ReplyFormat>,
+        mode: ReasoningMode,
+    ) -> ParsedReply<'a> {
+        let format = format.unwrap_or_else(|| ReplyFormat::of_completion(&self.text));
+        ParsedReply::new(&self.text, &self.prompt, format, mode)
+    }
+
     /// Returns the completion in the form that reward functions take.
-    fn to_score(&self, group: usize, reasoning: ReasoningMode) -> CompletionToScore<'_> {
+    fn to_score<'a>(&'a self, group: usize, reply: ParsedReply<'a>) -> CompletionToScore<'a> {
         let view = CompletionView {
-            reply: ParsedReply::new(&self.text, &self.prompt, reasoning),
+            reply,
             tokens: self.tokens(),
             reference: &self.reference,
             truncated: self.truncated,
@@ -221,12 +233,26 @@ impl Groups {
     }
 }
 
+/// Opens the config's model with the run's chat template, if it is on this machine or may be downloaded.
+fn model_if_at_hand(config: &RunConfig, download: bool) -> Result<Option<TextModel>, Failure> {
+    let source = config.model.source.parse();
+    let source = match source {
+        Ok(ModelSource::Folder(ref path) | ModelSource::Gguf(ref path)) if path.exists() => source?,
+        _ if download => source?,
+        _ => return Ok(None),
+    };
+    let mut model = tina_model::open_text(&source)?;
+    if model.chat.is_some() || config.data.chat_template.is_some() {
+        PromptRenderer::new(config, &mut model)?;
+    }
+    Ok(Some(model))
+}
+
 /// Tokenizes the completion if a reward needs its tokens and the input line doesn't provide them.
 fn count_tokens(
     scorer: &Scorer,
     config: &RunConfig,
-    download: bool,
-    tokenizer: &mut Option<Tokenizer>,
+    model: Option<&TextModel>,
     input: &mut InputCompletion,
 ) -> Result<(), Failure> {
     let Some((needs, name)) = scorer.needs() else {
@@ -235,23 +261,16 @@ fn count_tokens(
     if input.tokens().suffice(needs) {
         return Ok(());
     }
-    let tokenizer = match tokenizer {
-        Some(tokenizer) => tokenizer,
-        None => {
-            let source: ModelSource = config.model.source.parse()?;
-            let in_files = matches!(source, ModelSource::Folder(_) | ModelSource::Gguf(_));
-            if !in_files && !download {
-                return Err(format!(
-                    "reward {name:?} needs the completion's tokens: set \"tokens\" to their number (for \
-                     repetition_penalty, to their ids), or use --download to count them with the tokenizer of \
-                     {source}"
-                )
-                .into());
-            }
-            tokenizer.insert(tina_model::open_text(&source)?.tokenizer)
-        }
+    let Some(model) = model else {
+        return Err(format!(
+            "reward {name:?} needs the completion's tokens: set \"tokens\" to their number (for \
+             repetition_penalty, to their ids), or use --download to count them with the tokenizer of \
+             {}",
+            config.model.source
+        )
+        .into());
     };
-    input.tokens = Some(tokenizer.encode(&input.text)?);
+    input.tokens = Some(model.tokenizer.encode(&input.text)?);
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use tina_chat::KeptMarkers;
 use tina_data::QuestionTemplate;
 use tina_model::{ChatMessage, Distribution, TextStream};
 use tina_proto::v1::SamplingParams;
+use tina_reply::ParsedReply;
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
 use tina_serve::ChatFormat;
 
@@ -117,7 +118,7 @@ impl ChatSession {
     fn new(args: &Args, policy: policy::Policy) -> Result<Self, Failure> {
         let (mut text, run) = (policy.text, policy.config);
         if args.raw || run.as_ref().is_some_and(|run| !run.data.chat) {
-            text.chat = None;
+            text.set_chat(None);
         } else if text.chat.is_none() {
             return Err("there is no chat template, because the run has data.chat = false or the model has none; use --raw".into());
         }
@@ -186,8 +187,17 @@ impl ChatSession {
             }
             None => text.tokenizer.encode_document(&question)?,
         };
-        let answer = self.generate(prompt)?;
-        self.messages.push(ChatMessage::assistant(&answer));
+        let prompt_text = text.tokenizer.decode(&prompt, false)?;
+        let reply = self.generate(prompt)?;
+
+        // A template that has delimiters of its own would write them twice, or reject them.
+        let format = self.format.text.tokenizer.reply_format();
+        let mut content = reply.as_str();
+        if format.has_own_delimiters() {
+            let parsed = ParsedReply::new(&reply, &prompt_text, format, self.format.reasoning);
+            content = parsed.answer().unwrap_or_default();
+        }
+        self.messages.push(ChatMessage::assistant(content));
         Ok(())
     }
 

@@ -71,6 +71,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
     let load_args = args.clone();
     let (served, usage) = threads::run_blocking(move || load(&load_args)).await??;
+    for problem in served.format.reply_check()?.problems() {
+        eprintln!("warning: {problem}");
+    }
     let served_run = served.adapters.is_some();
     // For a run, the same port also serves the dashboard, which can chat with the base and trained
     // models.

@@ -8,7 +8,7 @@ use std::{
 use rayon::prelude::*;
 use serde_json::{Value, json};
 use tina_data::Text;
-use tina_reply::{ParsedReply, ReasoningMode};
+use tina_reply::ParsedReply;
 use tina_reward::{Verifier, task::TaskName};
 
 use super::init::task_name;
@@ -107,7 +107,7 @@ fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
         let question = line.text("question")?.unwrap_or_default();
         let verification = judge.verify(
             &reference,
-            &ParsedReply::new(&completion, &question, ReasoningMode::Optional),
+            &ParsedReply::without_template(&completion, &question),
         );
         Ok(Some(json!({
             "verdict": verification.outcome.is_correct(),

@@ -85,6 +85,7 @@ impl Episodes {
             system: config.data.system_prompt.clone(),
             tools: Vec::new(),
             reasoning: config.reasoning_mode(),
+            checked: Default::default(),
         };
         let (calls, mut incoming) = mpsc::unbounded_channel();
         let called = results.clone();

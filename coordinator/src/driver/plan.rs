@@ -91,7 +91,8 @@ fn constraint_forbids_reasoning(prepared: &PreparedRun) -> bool {
     }
     prepared.data.train().next().is_some_and(|prompt| {
         let block = ReasoningBlock::after(&prompt.tokens, &prepared.text.tokenizer);
-        ReplyStart::after(&prompt.text, config.reasoning_mode()) == ReplyStart::Required
+        let format = prepared.text.tokenizer.reply_format();
+        ReplyStart::after(&prompt.text, format, config.reasoning_mode()) == ReplyStart::Required
             && matches!(block, Ok(None))
     })
 }

@@ -442,9 +442,12 @@ impl Episode {
         let mut state = self.open_state()?;
         let request = &mut question.request;
         let response = request.response(question.response_id, answer, tokenizer)?;
-        for id in &response.call_ids {
-            let written = tina_chat::KeptMarkers::ALL.decode(&answer.tokens, tokenizer)?;
-            state.tool_calls.insert(id.clone(), written);
+        // A template with delimiters of its own would wrap the raw text in those of an answer.
+        if !tokenizer.reply_format().has_own_delimiters() {
+            for id in &response.call_ids {
+                let written = tina_chat::KeptMarkers::ALL.decode(&answer.tokens, tokenizer)?;
+                state.tool_calls.insert(id.clone(), written);
+            }
         }
         state.last_worker = completion.worker.clone();
         let grammar = self.grammar(request.params());

@@ -98,7 +98,12 @@ fn record(history: &[Rewards], steps: &[v1::StepRecord]) -> Vec<Vec<v1::EvalReco
             groups: groups(rewards),
             tokens: 0,
         };
-        add_evaluation(&mut evals, eval_record(&done, &[], &config), steps, &config);
+        add_evaluation(
+            &mut evals,
+            eval_record(&done, &[], &config, tina_reply::ReplyFormat::unknown()),
+            steps,
+            &config,
+        );
         stages.push(evals.clone());
     }
     stages

@@ -5,6 +5,7 @@ use std::{ops::Range, sync::Arc};
 use tina_config::RunConfig;
 use tina_data::{Prompt, suites::LoadedSuite};
 use tina_proto::v1;
+use tina_reply::ReplyFormat;
 use tina_results::{measure::Measure, unscored::is_unscored_eval};
 use tina_scheduler::EvalDone;
 
@@ -16,10 +17,11 @@ pub(crate) fn eval_record_with_suites(
     prompts: &[Arc<Prompt>],
     suites: &[LoadedSuite],
     config: &RunConfig,
+    format: &ReplyFormat,
 ) -> v1::EvalRecord {
     let in_suites: usize = suites.iter().map(|suite| suite.prompts.len()).sum();
     let mut first = done.groups.len() - in_suites;
-    let mut record = eval_record(&part(done, 0..first), prompts, config);
+    let mut record = eval_record(&part(done, 0..first), prompts, config, format);
     let held_out_measure = Measure::from_evals([&record]);
 
     let mut without_task = config.clone();
@@ -31,7 +33,7 @@ pub(crate) fn eval_record_with_suites(
         } else {
             (config, held_out_measure)
         };
-        let own = eval_record(&part(done, first..end), &suite.prompts, config);
+        let own = eval_record(&part(done, first..end), &suite.prompts, config, format);
 
         record.tokens += own.tokens;
         record.suites.push(v1::SuiteRecord {

@@ -4,7 +4,7 @@
 use tina_config::{Derived, RunConfig};
 use tina_data::Dataset;
 use tina_model::{LoraConfig, TextModel};
-use tina_reply::{ReplyStart, ThinkTags};
+use tina_reply::ReplyStart;
 
 /// The best learning rate measured for a model with hidden size [`MEASURED_WIDTH`] and LoRA alpha
 /// [`MEASURED_ALPHA`].
@@ -66,13 +66,11 @@ fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
 
 /// Detects a reasoning model with thinking enabled.
 fn starts_with_reasoning(config: &RunConfig, model: &TextModel, prompt: &str) -> bool {
-    match ReplyStart::after(prompt, config.reasoning_mode()) {
+    let format = model.tokenizer.reply_format();
+    match ReplyStart::after(prompt, format, config.reasoning_mode()) {
         ReplyStart::Opened(_) | ReplyStart::Required => true,
         ReplyStart::Closed => false,
-        ReplyStart::Undecided => {
-            let template = model.chat.as_ref().map_or("", |chat| chat.text());
-            ThinkTags::from_template(template).is_some()
-        }
+        ReplyStart::Undecided => format.think_tags().is_some(),
     }
 }
 

@@ -215,6 +215,10 @@ impl Inputs {
         };
         let data = Dataset::for_run(&config, &renderer, &note, begun_with)
             .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
+        // A run that has begun goes on, with a warning.
+        if earlier.dataset_digest.is_none() {
+            tina_data::require_readable_replies(&config, &text, &data)?;
+        }
         let data = data.with_suites(&config, &base_model)?;
         let own_template = base_model.chat.as_ref();
         let record = RunRecord::new(&config, commits, own_template, &text, &data, earlier.origin)?;

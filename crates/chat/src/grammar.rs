@@ -2,11 +2,17 @@
 //! schema.
 
 use serde_json::{Value, json};
-use tina_grammar::{Grammar, GrammarError};
-use tina_model_files::{ModelError, TextModel, Tokenizer};
-use tina_reply::calls;
+use tina_grammar::{Delimiter, Grammar, GrammarError};
+use tina_model_files::{ModelError, Tokenizer};
+use tina_reply::calls::CallLayout;
 
-use crate::{Renderer, order::sort_properties};
+use self::arguments::ArgumentsGrammar;
+use crate::{order::sort_properties, tool_text};
+
+mod arguments;
+
+/// The id of a call, for templates that have the model write one. Mistral's need nine characters.
+const CALL_ID: &str = "123456789";
 
 /// An error in building the grammar of a tool call.
 #[derive(Debug, thiserror::Error)]
@@ -18,98 +24,129 @@ pub enum ToolCallGrammarError {
 }
 
 /// Builds grammars for tool calls in the format of the model's chat template.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 pub struct ToolCallGrammar<'a> {
     tokenizer: &'a Tokenizer,
-    /// The three fixed strings of a tool call: the text before the function name, the text between
-    /// the name and the arguments, and the text after the arguments.
-    parts: [String; 3],
+}
+
+/// A call to one function.
+struct Call {
+    layout: CallLayout,
+    arguments: Vec<Grammar>,
 }
 
 impl<'a> ToolCallGrammar<'a> {
-    /// Detects the tool call format of the `renderer`'s chat template.
-    pub fn new(renderer: &Renderer<'_>, text: &'a TextModel) -> Result<Self, ToolCallGrammarError> {
-        let stops = text.stop_token_ids.iter();
-        let stops = stops.map(|stop| text.tokenizer.decode(&[*stop], false));
-        let parts = renderer.tool_call_delimiters(&stops.collect::<Result<Vec<_>, _>>()?);
-        // Some chat templates don't write tool call arguments as JSON. Their models also know the
-        // Hermes tool call format, and Tina's parser accepts that format from any model, so it is
-        // the fallback.
-        let usual = [
-            "<tool_call>\n{\"name\": \"",
-            "\", \"arguments\": ",
-            "}\n</tool_call>",
-        ];
-        Ok(Self {
-            tokenizer: &text.tokenizer,
-            parts: parts.unwrap_or_else(|| usual.map(str::to_owned)),
-        })
+    pub fn new(tokenizer: &'a Tokenizer) -> Self {
+        Self { tokenizer }
     }
 
     /// Returns a grammar that matches exactly one call to one of the `tools`.
     pub fn calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
-        let calls = tools.iter().map(|tool| self.call(&tool["function"]));
-        Ok(Grammar::any_of(&calls.collect::<Result<Vec<_>, _>>()?))
-    }
-
-    fn call(&self, function: &Value) -> Result<Grammar, ToolCallGrammarError> {
-        let name = function["name"].as_str().unwrap_or_default();
-        let parameters = function["parameters"].as_object();
-        let mut schema = parameters.cloned().unwrap_or_default();
-        schema.entry("type").or_insert_with(|| "object".into());
-        if schema.len() == 1 {
-            // The function has no parameters.
-            schema.insert("properties".to_owned(), json!({}));
-        }
-        let mut schema = Value::from(schema);
-        sort_properties(&mut schema);
-        let is_strict = function["strict"] == true;
-        let arguments = Grammar::schema_as(&schema, is_strict).map_err(|error| {
-            ToolCallGrammarError::Parameters {
-                name: name.to_owned(),
-                error,
-            }
-        })?;
-        let [before, between, after] = &self.parts;
-        let mut parts = self.text(&format!("{before}{name}{between}"))?;
-        parts.push(arguments);
-        parts.extend(self.text(after)?);
-        Ok(Grammar::sequence(&parts))
+        self.any_call(&self.calls_to(tools)?, "")
     }
 
     /// Returns a grammar that allows free text, but requires every tool call in the text to match
     /// one of the `tools`.
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
-        let [before, ..] = &self.parts;
-        let marker = calls::opening_marker(before).unwrap_or(before);
-        let text_and_mark = Grammar::text_up_to(marker, self.tokenizer.special(marker));
-        let mut rest = self.clone();
-        rest.parts[0] = before[marker.len()..].to_owned();
-        let call = Grammar::sequence(&[text_and_mark, rest.calls(tools)?]);
+        let calls = self.calls_to(tools)?;
+        let opening = calls.first().map_or("", |call| &call.layout.opening);
+        let after_opening = self.any_call(&calls, opening)?;
+        // A call that begins with its function's name can't be told from text any earlier.
+        if opening.is_empty() {
+            return Ok(Grammar::any_of(&[after_opening, Grammar::any_text()]));
+        }
+
+        let text_and_opening = match self.tokenizer.encode(opening)?[..] {
+            [token] if self.tokenizer.special(opening).is_some() => {
+                Grammar::text_up_to(opening, Some(token))
+            }
+            _ => Delimiter::new(opening, self.tokenizer)?.after_any_text(),
+        };
+        let call = Grammar::sequence(&[text_and_opening, after_opening]);
         Ok(Grammar::sequence(&[call.repeated(), Grammar::any_text()]))
     }
 
-    /// Returns a sequence of grammars that together match `text` literally. Special tokens in the
-    /// text are matched by token id.
-    fn text(&self, text: &str) -> Result<Vec<Grammar>, ToolCallGrammarError> {
+    /// Matches one of the calls, without the text `skipped` with which they all begin.
+    fn any_call(&self, calls: &[Call], skipped: &str) -> Result<Grammar, ToolCallGrammarError> {
         let mut grammars = Vec::new();
-        let mut plain = Vec::new();
-        for token in self.tokenizer.encode(text)? {
-            let is_special = self.tokenizer.decode(&[token], true)?.is_empty();
-            if is_special {
-                grammars.extend(self.plain(&mut plain)?);
-                grammars.push(Grammar::token(token));
-            } else {
-                plain.push(token);
-            }
+        for Call { layout, arguments } in calls {
+            let before = layout.before.strip_prefix(skipped);
+            let before = before.unwrap_or(&layout.before);
+            let mut parts = Delimiter::new(before, self.tokenizer)?.parts();
+            parts.extend_from_slice(arguments);
+            parts.extend(Delimiter::new(&layout.after, self.tokenizer)?.parts());
+            grammars.push(Grammar::sequence(&parts));
         }
-        grammars.extend(self.plain(&mut plain)?);
-        Ok(grammars)
+        Ok(Grammar::any_of(&grammars))
     }
 
-    /// Drains `tokens` and returns a grammar that matches their text, if there is any.
-    fn plain(&self, tokens: &mut Vec<u32>) -> Result<Option<Grammar>, ToolCallGrammarError> {
-        let text = self.tokenizer.decode(&std::mem::take(tokens), false)?;
-        Ok((!text.is_empty()).then(|| Grammar::text(&text)))
+    fn calls_to(&self, tools: &[&Value]) -> Result<Vec<Call>, ToolCallGrammarError> {
+        let functions = tools.iter().map(|tool| &tool["function"]);
+        let delimited: Option<Vec<Call>> = functions
+            .clone()
+            .map(|function| self.delimited_call(function))
+            .collect();
+        match delimited {
+            Some(calls) => Ok(calls),
+            None => functions.map(|function| self.json_call(function)).collect(),
+        }
     }
+
+    /// Returns `None` unless the template writes arguments one by one, and the schema allows that.
+    fn delimited_call(&self, function: &Value) -> Option<Call> {
+        let format = self.tokenizer.reply_format().calls()?;
+        let arguments = ArgumentsGrammar {
+            format: format.delimited_arguments()?,
+            tokenizer: self.tokenizer,
+            schema: &parameters(function),
+            is_strict: function["strict"] == true,
+        };
+        Some(Call {
+            layout: format.layout(name(function), CALL_ID),
+            arguments: arguments.parts()?,
+        })
+    }
+
+    fn json_call(&self, function: &Value) -> Result<Call, ToolCallGrammarError> {
+        let name = name(function);
+        let is_strict = function["strict"] == true;
+        let arguments = Grammar::schema_as(&parameters(function), is_strict).map_err(|error| {
+            ToolCallGrammarError::Parameters {
+                name: name.to_owned(),
+                error,
+            }
+        })?;
+
+        let layout = match self.tokenizer.reply_format().calls() {
+            Some(format) if format.delimited_arguments().is_none() => format.layout(name, CALL_ID),
+            // Tina's parser accepts the Hermes format from any model, and most models know it.
+            Some(_) => tool_text::hermes_layout(name),
+            None => tool_text::json_layout(name, self.tokenizer),
+        };
+        Ok(Call {
+            layout,
+            arguments: vec![arguments],
+        })
+    }
+}
+
+fn name(function: &Value) -> &str {
+    function["name"].as_str().unwrap_or_default()
+}
+
+/// Returns the schema of a function's arguments, with the required ones first.
+fn parameters(function: &Value) -> Value {
+    let mut schema = function["parameters"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    schema.entry("type").or_insert_with(|| "object".into());
+    if schema.len() == 1 {
+        // The function has no parameters.
+        schema.insert("properties".to_owned(), json!({}));
+    }
+
+    let mut schema = Value::from(schema);
+    sort_properties(&mut schema);
+    schema
 }

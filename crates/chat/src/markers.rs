@@ -1,12 +1,12 @@
 //! Keeps the special tokens that delimit reasoning and tool calls when a completion is decoded.
 
 use tina_model_files::{ModelError, Tokenizer};
-use tina_reply::{calls, tags};
+use tina_reply::{ReplyFormat, calls, tags};
 
 /// The special tokens that decoding keeps. All others are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeptMarkers {
-    /// Tags such as `<think>` and `<answer>`.
+    /// The delimiters of reasoning and of the answer, such as `<think>` and `<answer>`.
     pub reasoning: bool,
     pub tool_calls: bool,
 }
@@ -30,14 +30,14 @@ impl KeptMarkers {
         let is_kept = |id: &u32| {
             tokenizer
                 .special_text(*id)
-                .is_none_or(|text| self.keeps(text))
+                .is_none_or(|text| self.keeps(text, tokenizer.reply_format()))
         };
         tokens.iter().copied().filter(is_kept).collect()
     }
 
-    fn keeps(self, special_token: &str) -> bool {
-        // A tool call delimiter may consist of several tokens, so its start is enough.
-        self.tool_calls && calls::is_marker_prefix(special_token)
-            || self.reasoning && tags::is_tag(special_token)
+    fn keeps(self, token: &str, format: &ReplyFormat) -> bool {
+        // A common delimiter of tool calls may consist of several tokens, so its start is enough.
+        self.tool_calls && (format.delimits_calls(token) || calls::is_marker_prefix(token))
+            || self.reasoning && (format.delimits_text(token) || tags::is_tag(token))
     }
 }

@@ -5,7 +5,6 @@ use std::sync::OnceLock;
 
 use serde_json::{Map, Value, json};
 use tina_model_files::{ChatMessage, ChatRole, ChatTemplate, ChatToolCall, ModelError, Tokenizer};
-use tina_reply::calls;
 
 use crate::tool_text;
 
@@ -177,21 +176,6 @@ impl<'a> Renderer<'a> {
         }
         let calls = text.contains(NAME);
         ToolSupport { calls, results }
-    }
-
-    /// Returns the text that the template puts before a function name, between the name and the
-    /// arguments, and after the arguments. Returns `None` if the arguments aren't rendered as JSON.
-    pub fn tool_call_delimiters(&self, stops: &[String]) -> Option<[String; 3]> {
-        let text = self.render(question_and_call()).ok()?;
-        let (_, answer) = text.rsplit_once(QUESTION)?;
-        let (before, rest) = answer.rsplit_once(NAME)?;
-        let begin = rest.find('{')?;
-        let mut values = serde_json::Deserializer::from_str(&rest[begin..]).into_iter::<Value>();
-        let is_json = values.next()?.ok()? == json!({"city": "Bern"});
-        let between = &rest[..begin];
-        let after = until_stop(&rest[begin + values.byte_offset()..], stops);
-        let call = &before[calls::partial_call_start(before)?..];
-        is_json.then(|| [call, between, after].map(str::to_owned))
     }
 
     /// Returns the completion text that the model would generate for these tool calls. The text

@@ -4,6 +4,9 @@
 
 use serde_json::Value;
 use tina_model_files::{ChatToolCall, Tokenizer};
+use tina_reply::calls::CallLayout;
+
+const PLACEHOLDER: &str = "@name@";
 
 pub(super) fn description(tools: &[Value], tokenizer: &Tokenizer) -> String {
     if is_token("<|/tool|>", tokenizer) {
@@ -45,6 +48,24 @@ pub(super) fn calls(calls: &[ChatToolCall], tokenizer: &Tokenizer) -> String {
     }
     let calls = calls.map(|call| format!("<tool_call>\n{}\n</tool_call>", json(&call)));
     calls.collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the layout in which [`calls`] writes a call, unless its arguments aren't JSON.
+pub(super) fn json_layout(name: &str, tokenizer: &Tokenizer) -> CallLayout {
+    let call = ChatToolCall {
+        id: None,
+        name: PLACEHOLDER.to_owned(),
+        arguments: serde_json::json!({}),
+    };
+    match calls(&[call], tokenizer).split_once("{}") {
+        Some((before, after)) => CallLayout::new(before, after, PLACEHOLDER, name),
+        None => hermes_layout(name),
+    }
+}
+
+pub(super) fn hermes_layout(name: &str) -> CallLayout {
+    let before = format!("<tool_call>\n{{\"name\": \"{PLACEHOLDER}\", \"arguments\": ");
+    CallLayout::new(&before, "}\n</tool_call>", PLACEHOLDER, name)
 }
 
 /// Renders a tool result for a template without a `tool` role.

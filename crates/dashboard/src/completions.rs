@@ -11,6 +11,7 @@ use tina_proto::v1::VersionSpan;
 use tina_reply::ParsedReply;
 use tina_results::{Completion, RewardValue, suites::benchmark_score};
 use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
+use tina_run::open::Origin;
 
 use crate::{
     DashboardError,
@@ -94,6 +95,11 @@ pub(crate) fn batch(
         .as_ref()
         .map(|config| config.reasoning_mode())
         .unwrap_or_default();
+    // A damaged record of the run's inputs mustn't hide its completions.
+    let origin = Origin::read(&run.reader).ok().flatten();
+    let format = origin
+        .map(|origin| origin.reply_format())
+        .unwrap_or_default();
     let scored = run.reader.completions_of(round, numbers)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
     let tokenizer = has_episodes.then(tokenizer).transpose()?;
@@ -117,7 +123,7 @@ pub(crate) fn batch(
                     one,
                     judge,
                     &reference,
-                    &ParsedReply::new(&one.text, &prompt.text, reasoning),
+                    &ParsedReply::new(&one.text, &prompt.text, &format, reasoning),
                 )
             })
         });

@@ -49,12 +49,13 @@ pub use dataset::{
         Dataset,
         stored::{EarlierExamples, ExampleSnapshot},
     },
-    sft::{HELD_OUT_LOSS_EXAMPLES, ReplyFormat, SftSchedule, reference_message, sft_schedule},
+    sft::{HELD_OUT_LOSS_EXAMPLES, ReplyWriter, SftSchedule, reference_message, sft_schedule},
 };
 pub use diagnostics::{
     check::check,
     model_fit::model_fit_warnings,
     references::{ReferenceKind, ReferenceReport, UnverifiableReference},
+    replies::require_readable_replies,
 };
 pub use error::{BadRow, DataError};
 pub use formats::{

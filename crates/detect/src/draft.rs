@@ -9,7 +9,6 @@ use std::path::Path;
 use tina_config::{Repair, scheme};
 use tina_data::{Example, ProgressCallback};
 use tina_model_files::TextModel;
-use tina_reply::ThinkTags;
 use tina_reward::task::{TaskName, json_schema};
 
 use self::inspection::Inspection;
@@ -147,8 +146,8 @@ impl Method {
                 .any(|example| example.reasoning.is_some());
         let skips_thinking =
             needs_no_reward && !has_thoughts && template.contains("enable_thinking");
-        let thinks =
-            ThinkTags::from_template(template).is_some() && !skips_thinking && !kind.has_own_task();
+        let has_think_tags = model.tokenizer.reply_format().think_tags().is_some();
+        let thinks = has_think_tags && !skips_thinking && !kind.has_own_task();
         Self {
             uses_sft: needs_no_reward || may_use_sft && *kind == TargetKind::Choice && !thinks,
             skips_thinking,

@@ -9,7 +9,7 @@ use tina_data::{
 };
 use tina_detect::TargetKind;
 use tina_http_client::openai::{MissingKey, OpenAiServer};
-use tina_reply::{ParsedReply, ReasoningMode};
+use tina_reply::ParsedReply;
 use tina_results::{
     measure::Measure,
     outcome::Outcome,
@@ -266,7 +266,7 @@ fn outcome(
 ) -> Outcome {
     let view = CompletionView {
         // Hosted models return their reasoning separately, if they reason at all.
-        reply: ParsedReply::new(&reply.text, &example.prompt, ReasoningMode::Optional),
+        reply: ParsedReply::without_template(&reply.text, &example.prompt),
         tokens: CompletionTokens::Unknown,
         reference: &example.answer,
         truncated: reply.finish == RemoteFinish::Length,

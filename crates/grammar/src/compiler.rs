@@ -11,10 +11,10 @@ use llguidance::{
     toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie},
 };
 use tina_kernels::distribution::AllowedTokens;
-use tina_model_files::{TextModel, Tokenizer};
+use tina_model_files::{ModelError, TextModel, Tokenizer};
 
 use crate::{
-    Grammar, GrammarError, GrammarState,
+    Delimiter, Grammar, GrammarError, GrammarState,
     reasoning::{ReasoningBlock, token},
 };
 
@@ -58,7 +58,8 @@ impl GrammarCompiler {
     /// Returns the initial decoding state for a completion of this prompt. A reasoning model may
     /// first generate an unconstrained reasoning block.
     pub fn start(&self, grammar: &Grammar, prompt: &[u32]) -> Result<GrammarState, GrammarError> {
-        let lark = format!("{}\nform: {}", self.start_rule(prompt)?, grammar.as_str());
+        let start = self.start_rule(prompt).map_err(GrammarError::new)?;
+        let lark = format!("{start}\nform: {}", grammar.as_str());
         let mut compiled = self.compiled.lock().unwrap_or_else(PoisonError::into_inner);
         let known = compiled.iter().position(|(known, _)| *known == lark);
         let known = match known {
@@ -96,20 +97,52 @@ impl GrammarCompiler {
     }
 
     /// Builds the Lark start rule: the grammar, preceded by a reasoning block for reasoning models.
-    fn start_rule(&self, prompt: &[u32]) -> Result<String, GrammarError> {
-        let thoughts = ReasoningBlock::after(prompt, &self.tokenizer).map_err(GrammarError::new)?;
-        let Some(ReasoningBlock { tags, is_open }) = thoughts else {
-            return Ok("start: form".to_owned());
+    fn start_rule(&self, prompt: &[u32]) -> Result<String, ModelError> {
+        // A tool call has no delimiters of an answer, so they are optional.
+        let answer = self.tokenizer.reply_format().answer();
+        let [open, close] = [&answer.open, &answer.close].map(|text| self.optional(text));
+        let form = format!("{}form{}", open?, close?);
+
+        let Some(block) = ReasoningBlock::after(prompt, &self.tokenizer)? else {
+            return Ok(format!("start: {form}"));
         };
-        let [open, close] = [tags.open, tags.close].map(|marker| token(marker, &self.tokenizer));
-        let text = Grammar::text_up_to(tags.close, close);
-        let text = text.as_str();
-        Ok(match open {
-            Some(open) if !is_open => {
-                format!("start: (<[{open}]> {text} SPACE)? form\nSPACE: /\\n{{0,2}}/")
-            }
-            _ => format!("start: {text} SPACE form\nSPACE: /\\n{{0,2}}/"),
-        })
+        let ReasoningBlock { tags, is_open } = block;
+        let text = match token(tags.close, &self.tokenizer) {
+            Some(close) => Grammar::text_up_to(tags.close, Some(close)),
+            None => Delimiter::new(tags.close, &self.tokenizer)?.after_any_text(),
+        };
+
+        let mut reasoning = format!("{} SPACE", text.as_str());
+        if !is_open {
+            reasoning = format!("({} {reasoning})?", self.opening_tag(tags.open)?.as_str());
+        }
+        let close = &self.tokenizer.reply_format().reasoning().close;
+        let space = if close.ends_with(' ') { " " } else { "\\n" };
+        Ok(format!(
+            "start: {reasoning} {form}\nSPACE: /{space}{{0,2}}/"
+        ))
+    }
+
+    fn opening_tag(&self, tag: &str) -> Result<Grammar, ModelError> {
+        if let Some(token) = token(tag, &self.tokenizer) {
+            return Ok(Grammar::token(token));
+        }
+        // The whitespace after the tag is part of the free text, but that before it is not.
+        let written = self.tokenizer.reply_format().reasoning().open.trim_end();
+        let parts = Delimiter::new(written, &self.tokenizer)?.parts();
+        Ok(Grammar::sequence(&parts))
+    }
+
+    /// Returns the part of a rule that allows a fixed text.
+    fn optional(&self, text: &str) -> Result<String, ModelError> {
+        let parts = Delimiter::new(text, &self.tokenizer)?.parts();
+        if parts.is_empty() {
+            return Ok(String::new());
+        }
+        Ok(format!(
+            " {} ",
+            Grammar::sequence(&parts).optional().as_str()
+        ))
     }
 
     fn factory(&self) -> Result<ParserFactory, GrammarError> {

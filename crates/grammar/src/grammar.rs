@@ -106,6 +106,17 @@ impl Grammar {
         ))
     }
 
+    /// Matches any text that ends with `suffix`, which may also occur earlier in it.
+    pub(crate) fn text_ending_with(suffix: &str) -> Self {
+        let pattern = regex_to_lark(&regex::escape(suffix), "d");
+        Self(format!("/(?s:.*){pattern}/"))
+    }
+
+    /// Matches this grammar or nothing.
+    pub fn optional(self) -> Self {
+        Self(format!("({})?", self.0))
+    }
+
     /// Matches this grammar zero or more times.
     pub fn repeated(self) -> Self {
         Self(format!("({})*", self.0))

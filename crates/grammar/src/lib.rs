@@ -9,6 +9,7 @@
 //! The grammar engine is the `llguidance` crate.
 
 mod compiler;
+mod delimiter;
 mod grammar;
 mod reasoning;
 mod state;
@@ -16,6 +17,7 @@ mod state;
 mod tests;
 
 pub use compiler::GrammarCompiler;
+pub use delimiter::Delimiter;
 pub use grammar::Grammar;
 pub use reasoning::{ReasoningBlock, prompt_end, think_tokens};
 pub use state::GrammarState;

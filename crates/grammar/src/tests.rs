@@ -167,7 +167,7 @@ fn reasoning_precedes_the_constrained_output() {
 
             let prompt = prompt_end(prompt, &model.tokenizer).unwrap();
             let completion = text(&model, &tokens);
-            let reply = tina_reply::ParsedReply::new(&completion, &prompt, Default::default());
+            let reply = tina_reply::ParsedReply::without_template(&completion, &prompt);
             assert!(
                 ["yes", "no"].contains(&reply.answer().unwrap().trim_start()),
                 "{completion}"

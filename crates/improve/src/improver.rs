@@ -297,6 +297,7 @@ impl<'a> Improver<'a> {
                         reply: ParsedReply::new(
                             &completion.decoded.text,
                             &example.text,
+                            self.format.text.tokenizer.reply_format(),
                             self.config.reasoning_mode(),
                         ),
                         tokens: CompletionTokens::Ids(&completion.tokens),
@@ -342,7 +343,13 @@ impl<'a> Improver<'a> {
     fn compare(&self, correction: &Correction, completion: &GreedyCompletion) -> CheckedResponse {
         let text = completion.decoded.text.trim();
         let wanted = ExpectedCall::from_reference(&correction.answer);
-        let reply = ParsedReply::new(text, &correction.prompt, self.config.reasoning_mode());
+        let format = self.format.text.tokenizer.reply_format();
+        let reply = ParsedReply::new(
+            text,
+            &correction.prompt,
+            format,
+            self.config.reasoning_mode(),
+        );
         let calls = parse_completion_calls(&reply, &wanted);
         let judge = if correction.is_correct() {
             self.config.eval_verifier()

@@ -19,6 +19,7 @@ pub mod gguf;
 pub mod hf_folder;
 pub mod lora;
 mod lora_targets;
+mod reply_format;
 mod sampling_defaults;
 pub mod source;
 mod stored_as;

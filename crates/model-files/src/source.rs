@@ -11,6 +11,7 @@ use std::{
 };
 
 use tina_http_client::hub::{Downloaded, Repository, is_plain, repository_name};
+use tina_reply::ReplyFormat;
 use tracing::info;
 
 use crate::{
@@ -293,12 +294,17 @@ impl TextModel {
         Ok(self)
     }
 
-    /// Sets the chat template, and adds its end-of-turn token to the stop tokens even if the
-    /// model's config doesn't list it.
+    /// Sets the chat template and the format of replies that it defines. The tokens with which it
+    /// ends a reply become stop tokens, even if the model's config doesn't list them.
     pub fn set_chat(&mut self, chat: Option<ChatTemplate>) {
-        if let Some(end) = chat.as_ref().and_then(ChatTemplate::end_of_turn) {
-            self.end_at(&end);
+        let format = match &chat {
+            Some(chat) => crate::reply_format::derive(chat, &self.tokenizer, &self.stop_token_ids),
+            None => ReplyFormat::default(),
+        };
+        for token in format.end_tokens() {
+            self.end_at(token);
         }
+        self.tokenizer.set_reply_format(format);
         self.chat = chat;
     }
 

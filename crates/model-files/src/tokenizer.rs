@@ -5,6 +5,8 @@ mod words;
 
 use std::sync::{Arc, OnceLock};
 
+use tina_reply::ReplyFormat;
+
 use self::pieces::Pieces;
 pub use self::words::WordEncoder;
 use crate::error::{ModelError, Result};
@@ -18,6 +20,8 @@ pub struct Tokenizer {
     pieces: Arc<OnceLock<Option<Pieces>>>,
     /// The number of rows of the model's embedding. Larger token ids are rejected.
     rows: usize,
+    /// It decides which special tokens survive decoding, so it goes wherever the tokenizer goes.
+    reply_format: Arc<ReplyFormat>,
 }
 
 impl Tokenizer {
@@ -62,7 +66,28 @@ impl Tokenizer {
             inner: Arc::new(inner),
             pieces: Arc::default(),
             rows: usize::MAX,
+            reply_format: Arc::default(),
         }
+    }
+
+    /// Returns the format of the model's replies, which [`crate::TextModel::set_chat`] derives.
+    pub fn reply_format(&self) -> &ReplyFormat {
+        &self.reply_format
+    }
+
+    pub(crate) fn set_reply_format(&mut self, format: ReplyFormat) {
+        self.reply_format = Arc::new(format);
+    }
+
+    /// Returns the tokens that are never merged with other text, in the order of their ids.
+    pub(crate) fn added_tokens(&self) -> Vec<(u32, &str)> {
+        let added = self.inner.get_added_vocabulary().get_added_tokens_decoder();
+        let mut tokens: Vec<(u32, &str)> = added
+            .iter()
+            .map(|(id, token)| (*id, token.content.as_str()))
+            .collect();
+        tokens.sort_unstable();
+        tokens
     }
 
     /// Limits the tokenizer to an embedding with `rows` rows. Encoding then fails for text with a

@@ -1,15 +1,25 @@
-//! The syntaxes of tool calls. `reader` parses the calls, and `literal` their arguments.
+//! Parses tool calls. `format` reads those of the model's chat template, with the help of `pattern`.
+//! `reader` reads the common syntaxes from any model, even with mistakes, and `literal` the values.
 //! [`crate::ParsedReply::tool_calls`] decides which part of a completion may have calls.
 
 use std::{fmt, ops::Range};
 
 use serde_json::{Map, Value};
 
-mod literal;
+use crate::ReplyFormat;
+
+mod format;
+mod layout;
+pub(crate) mod literal;
+pub(crate) mod pattern;
 mod reader;
 #[cfg(test)]
 mod samples;
 
+pub(crate) use format::{ArgumentFormat, Arguments, ValueSyntax};
+pub use format::{CallFormat, DelimitedArguments};
+pub use layout::{ArgumentLayout, CallLayout};
+pub(crate) use pattern::Pattern;
 use reader::ToolCallParser;
 pub use reader::type_of;
 
@@ -98,12 +108,20 @@ pub fn before(text: &str, mark: &str) -> usize {
 /// Returns how many leading bytes of an unfinished output are safe to stream to the client, because
 /// they can't be part of a tool call. Trailing whitespace is held back, since a call may follow it.
 /// `begins` is true if `text` starts at the beginning of the output.
-pub fn streamable_text_len(text: &str, begins: bool, tools: &[Value]) -> usize {
+pub fn streamable_text_len(
+    text: &str,
+    begins: bool,
+    tools: &[Value],
+    format: &ReplyFormat,
+) -> usize {
     if opens_call(text.trim_start()) {
         return 0;
     }
     let marks = OPEN.iter().chain(&FUNCTION).map(|mark| before(text, mark));
-    let end = marks.fold(before_line(text, begins, tools), usize::min);
+    let own = format.calls().map(|own| own.earliest_start(text, begins));
+    let end = marks
+        .chain(own)
+        .fold(before_line(text, begins, tools), usize::min);
     text[..end].trim_end().len()
 }
 
@@ -132,7 +150,24 @@ pub struct ToolCalls {
     pub calls: Vec<ParsedToolCall>,
 }
 
-/// Parses the tool calls in a span of a completion.
+/// Parses the tool calls in a span of a completion, in the model's own format or else in a common one.
+pub(crate) fn parse_in(
+    format: &ReplyFormat,
+    completion: &str,
+    span: Range<usize>,
+    tools: &[Value],
+) -> Option<ToolCalls> {
+    let text = &completion[span.clone()];
+    let Some((start, calls)) = format.calls().and_then(|own| own.parse(text, tools)) else {
+        return parse(completion, span, tools);
+    };
+    Some(ToolCalls {
+        text_len: completion[..span.start + start].trim_end().len(),
+        calls,
+    })
+}
+
+/// Parses the tool calls in a span of a completion, if they have one of the common syntaxes.
 pub fn parse(completion: &str, span: Range<usize>, tools: &[Value]) -> Option<ToolCalls> {
     let begin = span.start;
     let reply = &completion[span];
@@ -150,18 +185,6 @@ pub fn parse(completion: &str, span: Range<usize>, tools: &[Value]) -> Option<To
         text_len: completion[..begin + start].trim_end().len(),
         calls,
     })
-}
-
-/// Returns where the partial tool call at the end of a text starts: at its marker, or else at its
-/// JSON object.
-pub fn partial_call_start(text: &str) -> Option<usize> {
-    first_mark(text).or_else(|| text.rfind('{'))
-}
-
-/// Returns the opening marker of a tool call, if it has one.
-pub fn opening_marker(call: &str) -> Option<&str> {
-    let remainder = skip_any(call, &OPEN)?;
-    Some(&call[..call.len() - remainder.len()])
 }
 
 fn first_mark(text: &str) -> Option<usize> {

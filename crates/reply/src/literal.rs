@@ -38,11 +38,21 @@ pub struct LiteralReader<'a> {
     /// The input that has not been parsed yet.
     pub rest: &'a str,
     style: &'static LiteralStyle,
+    /// A marker that encloses strings which have no escapes, such as Gemma 4's `<|"|>`.
+    quote: Option<&'a str>,
 }
 
 impl<'a> LiteralReader<'a> {
     pub fn new(text: &'a str, style: &'static LiteralStyle) -> Self {
-        Self { rest: text, style }
+        Self {
+            rest: text,
+            style,
+            quote: None,
+        }
+    }
+
+    pub(crate) fn with_quote(self, quote: Option<&'a str>) -> Self {
+        Self { quote, ..self }
     }
 
     pub fn value(&mut self) -> Option<Value> {
@@ -80,7 +90,8 @@ impl<'a> LiteralReader<'a> {
             self.rest = self.rest.split_once(')')?.1;
             return Some(list);
         }
-        if self.rest.starts_with(['"', '\'']) {
+        let is_marked = self.quote.is_some_and(|quote| self.rest.starts_with(quote));
+        if is_marked || self.rest.starts_with(['"', '\'']) {
             return self.string().map(Value::String);
         }
         self.word()
@@ -125,6 +136,14 @@ impl<'a> LiteralReader<'a> {
     /// Parses a string in single or double quotes.
     fn string(&mut self) -> Option<String> {
         self.rest = self.rest.trim_start();
+        if let Some(quote) = self.quote
+            && let Some(inside) = self.rest.strip_prefix(quote)
+        {
+            let (string, rest) = inside.split_once(quote)?;
+            self.rest = rest;
+            return Some(string.to_owned());
+        }
+
         let mut characters = self.rest.chars();
         let quote = characters.next().filter(|c| ['"', '\''].contains(c))?;
         // Collect UTF-16 code units, because JSON escapes some characters as surrogate pairs.

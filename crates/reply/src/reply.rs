@@ -5,9 +5,10 @@ use std::{borrow::Cow, ops::Range};
 use serde_json::Value;
 
 use crate::{
-    ReasoningMode, ReplyStart, ThinkBlock,
+    ReasoningMode, ReplyFormat, ReplyStart, ThinkBlock,
     calls::{self, ToolCalls},
-    tags::{THINK, Tag, answer_closing_tag, answer_opening_tag, without_end_of_turn},
+    format::atoms,
+    tags::{OWN, THINK, Tag, answer_closing_tag, answer_opening_tag, without_end_of_turn},
 };
 
 /// A completion, with the places of its reasoning and its answer.
@@ -15,6 +16,7 @@ use crate::{
 pub struct ParsedReply<'a> {
     text: &'a str,
     prompt: &'a str,
+    format: &'a ReplyFormat,
     mode: ReasoningMode,
     /// The blocks of reasoning, each up to its closing tag.
     reasoning: Vec<Range<usize>>,
@@ -33,22 +35,29 @@ struct Interruption {
 
 impl<'a> ParsedReply<'a> {
     /// Splits a completion of `prompt`, which is empty if it is unknown. Both texts must include
-    /// the tags that are special tokens.
-    pub fn new(text: &'a str, prompt: &'a str, mode: ReasoningMode) -> Self {
+    /// the delimiters that are special tokens.
+    pub fn new(
+        text: &'a str,
+        prompt: &'a str,
+        format: &'a ReplyFormat,
+        mode: ReasoningMode,
+    ) -> Self {
         let mut reply = Self {
+            format,
             mode,
             ..Self::answer_only(text, prompt)
         };
         reply.outside.clear();
 
-        let mut open = open_block(prompt, mode);
+        let mut open = open_block(prompt, format, mode);
         let mut start = 0;
         let mut data_end = 0;
-        for tag in Tag::find_all(text) {
+        for tag in Tag::find_in(text, format) {
             let before = start..tag.span.start;
             let is_text = match &open {
                 // A tag of another name belongs to a nested block.
                 Some(name) => !tag.closes || *name != tag.name,
+                None if tag.closes && tag.name == OWN && format.closes_any_message() => true,
                 None => tag.span.start < data_end || tag.is_mention(text),
             };
             if is_text {
@@ -87,9 +96,19 @@ impl<'a> ParsedReply<'a> {
         reply
     }
 
+    /// Splits a completion of a model whose chat template isn't known.
+    pub fn without_template(text: &'a str, prompt: &'a str) -> Self {
+        Self::new(
+            text,
+            prompt,
+            ReplyFormat::of_completion(text),
+            ReasoningMode::Optional,
+        )
+    }
+
     /// Splits a text that has no prompt, such as a reference answer.
     pub fn without_prompt(text: &'a str) -> Self {
-        Self::new(text, "", ReasoningMode::Optional)
+        Self::new(text, "", ReplyFormat::unknown(), ReasoningMode::Optional)
     }
 
     /// Takes the whole text as the answer, whatever tags it or the prompt has.
@@ -98,6 +117,7 @@ impl<'a> ParsedReply<'a> {
         Self {
             text,
             prompt,
+            format: ReplyFormat::unknown(),
             mode: ReasoningMode::Optional,
             reasoning: Vec::new(),
             outside: vec![whole],
@@ -115,6 +135,10 @@ impl<'a> ParsedReply<'a> {
         self.prompt
     }
 
+    pub fn format(&self) -> &'a ReplyFormat {
+        self.format
+    }
+
     pub fn has_reasoning(&self) -> bool {
         !self.reasoning.is_empty()
     }
@@ -128,7 +152,7 @@ impl<'a> ParsedReply<'a> {
     /// reasoning or ends inside it.
     pub fn answer(&self) -> Option<&'a str> {
         if let Some(span) = self.answer_span() {
-            return Some(&self.text[span]);
+            return Some(self.format.unwrap_answer(&self.text[span]));
         }
         if self.is_unfinished && self.mode == ReasoningMode::Required {
             return None;
@@ -140,7 +164,8 @@ impl<'a> ParsedReply<'a> {
     /// alone doesn't withdraw.
     pub fn answer_from_last_tags(&self) -> Option<Cow<'a, str>> {
         if self.outside.len() > 1 && !self.is_unfinished {
-            let parts: Vec<&str> = self.filled_parts().map(|span| &self.text[span]).collect();
+            let unwrap = |span: Range<usize>| self.format.unwrap_answer(&self.text[span]);
+            let parts: Vec<&str> = self.filled_parts().map(unwrap).collect();
             if let Some(tagged) = parts
                 .iter()
                 .rposition(|part| answer_closing_tag().is_match(part))
@@ -153,17 +178,33 @@ impl<'a> ParsedReply<'a> {
 
     /// Returns everything after the model's own think block, for tasks whose answers contain tags.
     pub fn after_think_block(&self) -> &'a str {
-        if open_block(self.prompt, self.mode).is_some() && self.outside.is_empty() {
+        let open = open_block(self.prompt, self.format, self.mode);
+        if open.is_some() && self.outside.is_empty() {
             return "";
         }
-        ThinkBlock::strip(self.text)
+        let rest = match self.format.own_think_tags() {
+            Some(tags) if open.is_some() || self.text.trim_start().starts_with(tags.open) => {
+                let (_, rest) = self.text.split_once(tags.close).unwrap_or_default();
+                rest
+            }
+            _ => ThinkBlock::strip(self.text),
+        };
+        self.format.unwrap_answer(rest)
     }
 
     /// Parses the tool calls outside the reasoning. Returns `None` if there is no call or any is
     /// malformed, so that a client sees the raw text. `tools` are the definitions of the request.
     pub fn tool_calls(&self, tools: &[Value]) -> Option<ToolCalls> {
         self.calls_that_quote_a_tag(tools)
-            .or_else(|| calls::parse(self.text, self.answer_span()?, tools))
+            .or_else(|| self.calls_in(self.answer_span()?, tools))
+    }
+
+    fn calls_in(&self, span: Range<usize>, tools: &[Value]) -> Option<ToolCalls> {
+        // A call that has no marker must begin the answer, so the answer's delimiter is skipped.
+        let text = &self.text[span.clone()];
+        let open = self.format.answer().open.trim();
+        let start = span.end - atoms::after_delimiter(text, open).unwrap_or(text).len();
+        calls::parse_in(self.format, self.text, start..span.end, tools)
     }
 
     fn answer_span(&self) -> Option<Range<usize>> {
@@ -182,9 +223,8 @@ impl<'a> ParsedReply<'a> {
         self.outside
             .iter()
             .filter(|&span| {
-                !without_end_of_turn(&self.text[span.clone()])
-                    .trim()
-                    .is_empty()
+                let part = self.format.unwrap_answer(&self.text[span.clone()]);
+                !without_end_of_turn(part).trim().is_empty()
             })
             .cloned()
     }
@@ -192,7 +232,7 @@ impl<'a> ParsedReply<'a> {
     /// A tag in the arguments of a call is data, as when an agent writes a prompt to a file.
     fn calls_that_quote_a_tag(&self, tools: &[Value]) -> Option<ToolCalls> {
         let Interruption { text_start, tag } = self.interruption.as_ref()?;
-        let found = calls::parse(self.text, *text_start..self.text.len(), tools)?;
+        let found = self.calls_in(*text_start..self.text.len(), tools)?;
         let written = &self.text[tag.clone()];
         let is_quoted = found
             .calls
@@ -203,10 +243,16 @@ impl<'a> ParsedReply<'a> {
 }
 
 /// Returns the name of the block that is open at the start of a completion.
-fn open_block(prompt: &str, mode: ReasoningMode) -> Option<String> {
-    match Tag::left_open(prompt) {
-        Some(tag) => Some(tag.name),
-        _ if ReplyStart::after(prompt, mode) == ReplyStart::Required => Some(THINK.to_owned()),
+fn open_block(prompt: &str, format: &ReplyFormat, mode: ReasoningMode) -> Option<String> {
+    let own = format.own_think_tags();
+    match (
+        ReplyStart::after(prompt, format, mode),
+        Tag::left_open(prompt),
+    ) {
+        (ReplyStart::Opened(tags), _) if Some(tags) == own => Some(OWN.to_owned()),
+        (_, Some(tag)) => Some(tag.name),
+        (ReplyStart::Required, None) if own.is_some() => Some(OWN.to_owned()),
+        (ReplyStart::Required, None) => Some(THINK.to_owned()),
         _ => None,
     }
 }
@@ -226,7 +272,7 @@ fn closing_answer(reasoning: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ReasoningMode::{Optional, Required};
+    use ReasoningMode::Required;
 
     #[test]
     fn the_answer_depends_on_the_prompt_and_the_mode() {
@@ -269,12 +315,12 @@ mod tests {
             ("?<think>\n\n</think>\n\n", "4", Some("4"), Some("4")),
         ] {
             assert_eq!(
-                ParsedReply::new(text, prompt, Optional).answer(),
+                ParsedReply::without_template(text, prompt).answer(),
                 optional,
                 "{prompt}{text}"
             );
             assert_eq!(
-                ParsedReply::new(text, prompt, Required).answer(),
+                ParsedReply::new(text, prompt, ReplyFormat::unknown(), Required).answer(),
                 required,
                 "{prompt}{text}"
             );
@@ -320,7 +366,7 @@ mod tests {
                 );
             }
             assert_eq!(
-                ParsedReply::new(&call, "?<think>", Optional).tool_calls(&[]),
+                ParsedReply::without_template(&call, "?<think>").tool_calls(&[]),
                 None
             );
         }

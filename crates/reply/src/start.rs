@@ -1,6 +1,6 @@
 //! Decides from the end of a prompt whether its completion starts inside the reasoning.
 
-use crate::{ThinkTags, tags::Tag};
+use crate::{ReplyFormat, ThinkTags, tags::Tag};
 
 /// Whether a model may answer without reasoning first (`data.require_reasoning`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,26 +14,35 @@ pub enum ReasoningMode {
 
 /// The state of the think block at the first token of a completion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReplyStart {
+pub enum ReplyStart<'a> {
     /// The model decides whether to open a block.
     #[default]
     Undecided,
     /// The completion starts with reasoning, whether or not the model writes the opening tag.
     Required,
     /// The prompt has opened the block, as DeepSeek-R1's chat template does.
-    Opened(ThinkTags),
+    Opened(ThinkTags<'a>),
     /// The prompt has closed the block, which is how chat templates turn thinking off.
     Closed,
 }
 
-impl ReplyStart {
+impl<'a> ReplyStart<'a> {
     /// Decoding this many tokens at the end of a prompt is enough for [`Self::after`], unless it
     /// prefills more reasoning than that.
     pub const PROMPT_TOKENS: usize = 256;
 
     /// `prompt` must include its special tokens.
-    pub fn after(prompt: &str, mode: ReasoningMode) -> Self {
+    pub fn after(prompt: &str, format: &'a ReplyFormat, mode: ReasoningMode) -> Self {
         let prompt = prompt.trim_end();
+        if let Some(tags) = format.own_think_tags()
+            && prompt.ends_with(tags.open)
+        {
+            return Self::Opened(tags);
+        }
+        if skips_reasoning(prompt, format) {
+            return Self::Closed;
+        }
+
         let before_answer = prompt.trim_end_matches(ANSWER_TAG).trim_end();
         let opened = Tag::left_open(prompt).map(|tag| &prompt[tag.span]);
         for tags in ThinkTags::ALL {
@@ -50,6 +59,20 @@ impl ReplyStart {
             ReasoningMode::Required => Self::Required,
         }
     }
+}
+
+/// Returns whether a prompt ends where the format's own delimiters have the answer begin.
+fn skips_reasoning(prompt: &str, format: &ReplyFormat) -> bool {
+    let Some(tags) = format.think_tags() else {
+        return false;
+    };
+    let answer_open = format.answer().open.trim();
+    if !answer_open.is_empty() && prompt.ends_with(answer_open) {
+        return true;
+    }
+    prompt.strip_suffix(tags.close).is_some_and(|before| {
+        !format.closes_any_message() || before.trim_end().ends_with(tags.open)
+    })
 }
 
 const ANSWER_TAG: &str = "<answer>";

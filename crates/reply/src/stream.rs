@@ -2,7 +2,7 @@
 //!
 //! Text that was streamed can't be taken back, so only a block at the start is recognized.
 
-use crate::{ReplyStart, ThinkTags, calls::before};
+use crate::{ReplyFormat, ReplyStart, ThinkTags, calls::before, format::atoms};
 
 /// New text of a completion.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ enum Stage {
     Start,
     Reasoning,
     Closing,
+    /// The delimiter that opens the answer may still follow.
+    AnswerStart,
     Answer,
 }
 
@@ -31,24 +33,47 @@ pub struct ReasoningStream {
     without_tag: Stage,
     /// Text that is held back because it may be the start of a tag.
     held: String,
+    /// The opening tags that are recognized, each with the closing tags that can end its block.
+    opening_tags: Vec<(String, Vec<String>)>,
+    /// The tags that can end the block that is open.
+    closing_tags: Vec<String>,
+    answer_open: String,
+    answer_close: String,
 }
 
 impl Default for ReasoningStream {
     fn default() -> Self {
-        Self::new(ReplyStart::Undecided)
+        Self::new(ReplyStart::Undecided, ReplyFormat::unknown())
     }
 }
 
 impl ReasoningStream {
-    pub fn new(start: ReplyStart) -> Self {
+    pub fn new(start: ReplyStart<'_>, format: &ReplyFormat) -> Self {
         let without_tag = match start {
             ReplyStart::Opened(_) | ReplyStart::Required => Stage::Reasoning,
-            ReplyStart::Undecided | ReplyStart::Closed => Stage::Answer,
+            ReplyStart::Undecided | ReplyStart::Closed => Stage::AnswerStart,
         };
+
+        // Models mix up the common tags, so any of them closes a block that one of them has opened.
+        let common: Vec<String> = ThinkTags::ALL.map(|tags| tags.close.to_owned()).into();
+        let mut opening_tags = Vec::new();
+        let mut closing_tags = common.clone();
+        if let Some(own) = format.own_think_tags() {
+            opening_tags.push((own.open.to_owned(), vec![own.close.to_owned()]));
+            if !matches!(start, ReplyStart::Opened(tags) if tags != own) {
+                closing_tags = vec![own.close.to_owned()];
+            }
+        }
+        opening_tags.extend(ThinkTags::ALL.map(|tags| (tags.open.to_owned(), common.clone())));
+
         Self {
             stage: Stage::Start,
             without_tag,
             held: String::new(),
+            opening_tags,
+            closing_tags,
+            answer_open: format.answer().open.trim().to_owned(),
+            answer_close: format.answer().close.trim().to_owned(),
         }
     }
 
@@ -58,11 +83,6 @@ impl ReasoningStream {
             stage: Stage::Answer,
             ..Self::default()
         }
-    }
-
-    /// Returns whether no more reasoning can follow.
-    pub fn is_past_reasoning(&self) -> bool {
-        matches!(self.stage, Stage::Closing | Stage::Answer)
     }
 
     pub fn push(&mut self, text: &str) -> Vec<ReplyPiece> {
@@ -78,11 +98,17 @@ impl ReasoningStream {
             let space = self.held.len() - self.held.trim_start().len();
             pieces.push(ReplyPiece::Closing(self.take(space)));
             if !self.held.is_empty() {
-                self.stage = Stage::Answer;
+                self.stage = Stage::AnswerStart;
             }
         }
-        if self.stage == Stage::Answer && !self.held.is_empty() {
-            pieces.push(ReplyPiece::Answer(self.take(self.held.len())));
+        if self.stage == Stage::AnswerStart {
+            self.skip_answer_open();
+        }
+        if self.stage == Stage::Answer {
+            let ready = self.take(self.before_answer_close());
+            if !ready.is_empty() {
+                pieces.push(ReplyPiece::Answer(ready));
+            }
         }
         pieces
     }
@@ -92,7 +118,16 @@ impl ReasoningStream {
         if self.stage == Stage::Start {
             self.stage = self.without_tag;
         }
-        let held = std::mem::take(&mut self.held);
+        let mut held = std::mem::take(&mut self.held);
+        if self.stage != Stage::Reasoning {
+            held.truncate(atoms::before_last(&held, &self.answer_close));
+            if self.stage == Stage::AnswerStart
+                && atoms::is_unfinished_marker(held.trim(), &self.answer_open)
+            {
+                held.clear();
+            }
+        }
+
         if held.is_empty() {
             None
         } else if self.stage == Stage::Reasoning {
@@ -104,25 +139,49 @@ impl ReasoningStream {
 
     fn read_opening_tag(&mut self) {
         let text = self.held.trim_start();
-        let tags = ThinkTags::ALL.map(|tags| tags.open);
-        if let Some(rest) = tags.iter().find_map(|tag| text.strip_prefix(tag)) {
-            self.held = rest.to_owned();
+        let mut tags = self.opening_tags.iter();
+        if let Some((open, closing_tags)) = tags.clone().find(|(open, _)| text.starts_with(open)) {
+            self.held = text[open.len()..].to_owned();
+            self.closing_tags = closing_tags.clone();
             self.stage = Stage::Reasoning;
-        } else if !tags.iter().any(|tag| tag.starts_with(text)) {
+        } else if !tags.any(|(open, _)| open.starts_with(text)) {
             self.stage = self.without_tag;
         }
     }
 
     fn read_reasoning(&mut self, pieces: &mut Vec<ReplyPiece>) {
-        let tags = ThinkTags::ALL.map(|tags| tags.close);
-        let ends = tags.iter().map(|tag| before(&self.held, tag));
+        let ends = self.closing_tags.iter().map(|tag| before(&self.held, tag));
         let end = ends.fold(self.held.len(), usize::min);
         pieces.push(ReplyPiece::Reasoning(self.take(end)));
 
-        if let Some(tag) = tags.into_iter().find(|tag| self.held.starts_with(tag)) {
+        let mut tags = self.closing_tags.iter();
+        if let Some(tag) = tags.find(|tag| self.held.starts_with(*tag)) {
             pieces.push(ReplyPiece::Closing(self.take(tag.len())));
             self.stage = Stage::Closing;
         }
+    }
+
+    fn skip_answer_open(&mut self) {
+        let text = self.held.trim_start();
+        if self.answer_open.is_empty() {
+            self.stage = Stage::Answer;
+        } else if let Some(answer) = atoms::after_delimiter(text, &self.answer_open) {
+            // Whitespace belongs to the delimiter, so the answer begins after all of it.
+            if !answer.trim().is_empty() {
+                self.held = answer.trim_start().to_owned();
+                self.stage = Stage::Answer;
+            }
+        } else if !self.answer_open.starts_with(text) {
+            self.stage = Stage::Answer;
+        }
+    }
+
+    /// Returns how much of the held text can't be part of the delimiter that ends the answer.
+    fn before_answer_close(&self) -> usize {
+        let text = self.held.trim_end();
+        let mut starts = text.char_indices().map(|(at, _)| at);
+        let start = starts.find(|&at| self.answer_close.starts_with(&text[at..]));
+        start.unwrap_or(self.held.len())
     }
 
     fn take(&mut self, bytes: usize) -> String {

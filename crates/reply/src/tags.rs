@@ -5,18 +5,19 @@ use std::ops::Range;
 use regex::{Match, Regex, regex};
 use serde_json::Value;
 
-use crate::turn::prefill;
+use crate::{ReplyFormat, turn::prefill};
 
 /// The tags between which a family of reasoning models was trained to think.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ThinkTags {
-    pub open: &'static str,
-    pub close: &'static str,
+pub struct ThinkTags<'a> {
+    pub open: &'a str,
+    pub close: &'a str,
 }
 
-impl ThinkTags {
+impl ThinkTags<'static> {
     /// The tags of DeepSeek-R1, Qwen3 and most other models.
     pub const DEFAULT: Self = Self::new("<think>", "</think>");
+    /// The tags that are recognized without a chat template, as in the traces of a dataset.
     pub const ALL: [Self; 4] = [
         Self::DEFAULT,
         Self::new("[THINK]", "[/THINK]"),
@@ -28,15 +29,13 @@ impl ThinkTags {
         Self { open, close }
     }
 
-    /// Returns the tags that a chat template handles. Only the templates of reasoning models do.
-    pub fn from_template(template: &str) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|tags| template.contains(tags.close))
+    /// Returns the common tags whose closing one occurs in a text.
+    pub fn closed_in(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|tags| text.contains(tags.close))
     }
 }
 
-/// Matches all [`ThinkTags`], and the tags in which prompts ask other models to reason.
+/// Matches [`ThinkTags::ALL`], and the tags in which prompts ask other models to reason.
 pub fn reasoning_tag() -> &'static Regex {
     regex!(
         r#"(?xi)
@@ -74,8 +73,10 @@ pub fn without_end_of_turn(text: &str) -> &str {
     }
 }
 
-/// The [`Tag::name`] of all [`ThinkTags`].
+/// The [`Tag::name`] of [`ThinkTags::ALL`].
 pub(crate) const THINK: &str = "think";
+/// The [`Tag::name`] of the tags that only the model's chat template has.
+pub(crate) const OWN: &str = "own";
 
 /// An occurrence of a tag that opens or closes reasoning.
 pub(crate) struct Tag {
@@ -88,6 +89,26 @@ pub(crate) struct Tag {
 impl Tag {
     pub(crate) fn find_all(text: &str) -> impl Iterator<Item = Self> {
         reasoning_tag().find_iter(text).map(Self::new)
+    }
+
+    /// Returns the common tags and the format's own, in order.
+    pub(crate) fn find_in(text: &str, format: &ReplyFormat) -> Vec<Self> {
+        let Some(own) = format.own_think_tags() else {
+            return Self::find_all(text).collect();
+        };
+
+        let mut tags = Vec::new();
+        for (tag, closes) in [(own.open, false), (own.close, true)] {
+            tags.extend(text.match_indices(tag).map(|(at, _)| Self {
+                span: at..at + tag.len(),
+                name: OWN.to_owned(),
+                closes,
+            }));
+        }
+        tags.extend(Self::find_all(text));
+        tags.sort_by_key(|tag| (tag.span.start, usize::MAX - tag.span.end));
+        tags.dedup_by(|tag, earlier| tag.span.start < earlier.span.end);
+        tags
     }
 
     /// Returns the tag with which a prompt has opened the model's reasoning. The first words of the

@@ -65,7 +65,12 @@ impl Rule for Accuracy {
                 // The marker has ended any reasoning that the prompt opened.
                 let prompt = completion.reply.prompt();
                 let prompt = &prompt[..prompt.len() - prefilled_tags(prompt).len()];
-                let reply = ParsedReply::new(rest, prompt, ReasoningMode::Optional);
+                let reply = ParsedReply::new(
+                    rest,
+                    prompt,
+                    completion.reply.format(),
+                    ReasoningMode::Optional,
+                );
                 verifier.verify(reference, &reply).outcome
             }
             None => VerifyOutcome::Different(Difference::NoAnswer),
@@ -120,7 +125,7 @@ mod tests {
         for rule in rules {
             for (text, expected) in [(r"Hm.</think>\boxed{4}", 1.0), (r"\boxed{4}, but", 0.0)] {
                 let score = rule.score(&CompletionView {
-                    reply: ParsedReply::new(text, "2 + 2?<think>\n", Default::default()),
+                    reply: ParsedReply::without_template(text, "2 + 2?<think>\n"),
                     tokens: CompletionTokens::Unknown,
                     reference: &reference,
                     truncated: false,

@@ -299,10 +299,7 @@ mod tests {
         let prompt = r#"{"name": "play"} {"name":"stop"}"#;
         score_tool_calls(
             &expected,
-            &parse_completion_calls(
-                &ParsedReply::new(answer, prompt, Default::default()),
-                &expected,
-            ),
+            &parse_completion_calls(&ParsedReply::without_template(answer, prompt), &expected),
         )
     }
 

@@ -122,7 +122,7 @@ mod tests {
         let score = |rule: &dyn Rule, prompt: &str, text: &str| {
             let reference = ReferenceAnswer::read("4");
             rule.score(&CompletionView {
-                reply: ParsedReply::new(text, prompt, Default::default()),
+                reply: ParsedReply::without_template(text, prompt),
                 tokens: CompletionTokens::Unknown,
                 reference: &reference,
                 truncated: false,

@@ -83,7 +83,7 @@ mod tests {
         rule.apply_task(Some(task));
         assert_eq!(rule.validate(), None);
         let completion = CompletionView {
-            reply: tina_reply::ParsedReply::new(text, "", Default::default()),
+            reply: tina_reply::ParsedReply::without_template(text, ""),
             tokens: CompletionTokens::Unknown,
             reference: &ReferenceAnswer::read(reference),
             truncated: false,

@@ -131,7 +131,7 @@ fn case_scores(case: &Value) -> TestResult<Vec<RewardScore>> {
         .collect();
     let group: Vec<CompletionView<'_>> = (0..count)
         .map(|at| CompletionView {
-            reply: tina_reply::ParsedReply::new(&texts[at], prompt, Default::default()),
+            reply: tina_reply::ParsedReply::without_template(&texts[at], prompt),
             tokens: match (ids.get(at), lengths.get(at).and_then(Value::as_u64)) {
                 (Some(ids), _) => CompletionTokens::Ids(ids),
                 (_, Some(count)) => CompletionTokens::Count(count as usize),

@@ -17,7 +17,7 @@ use crate::{reply::Reply, request::GenerationRequest};
 #[derive(Clone, Debug)]
 pub(crate) enum Delta {
     Begin,
-    /// The reasoning that precedes a structured output.
+    /// More of the reasoning, if that is kept out of the text.
     Reasoning(String),
     Text {
         text: String,
@@ -48,11 +48,12 @@ pub(crate) struct Choice {
     stream: TextStream,
     /// The end of the prompt, which may have opened the reasoning.
     prompt_end: String,
-    /// Separates the reasoning from a structured output. Any other output keeps it in `text`.
+    /// Separates the reasoning from the answer. Without it, the reasoning stays in `text`.
     splitter: Option<ReasoningStream>,
     reasoning: String,
-    /// Whether the reasoning has been streamed.
-    sent_reasoning: bool,
+    /// The number of bytes of [`Self::thoughts`] that have been streamed.
+    sent_reasoning: usize,
+    tokenizer: Tokenizer,
     /// Whether the request has tools. If so, the special tokens that delimit tool calls are kept in
     /// the text.
     has_tools: bool,
@@ -71,6 +72,30 @@ pub(crate) struct Choice {
     pub(crate) end: Option<Ending>,
 }
 
+fn splitter(
+    plan: &GenerationRequest,
+    prompt: &[u32],
+    prompt_end: &str,
+    tokenizer: &Tokenizer,
+) -> Result<Option<ReasoningStream>, ModelError> {
+    let format = tokenizer.reply_format();
+    if !plan.separates_reasoning(format) {
+        return Ok(None);
+    }
+    if !format.has_own_delimiters() && ReasoningBlock::after(prompt, tokenizer)?.is_none() {
+        return Ok(None);
+    }
+
+    // A grammar allows reasoning only after its opening tag, so untagged text is the answer.
+    let mode = if plan.has_grammar() {
+        ReasoningMode::Optional
+    } else {
+        plan.reasoning
+    };
+    let start = ReplyStart::after(prompt_end, format, mode);
+    Ok(Some(ReasoningStream::new(start, format)))
+}
+
 impl Choice {
     /// Creates an empty choice. Choices for the same prompt have consecutive indices.
     pub(crate) fn new(
@@ -82,12 +107,7 @@ impl Choice {
         let echo = plan.echo.then(|| tokenizer.decode(prompt, false));
         let echo = echo.transpose()?.unwrap_or_default();
         let prompt_end = prompt_end(prompt, tokenizer)?;
-        let mut splitter = None;
-        if plan.has_grammar() && ReasoningBlock::after(prompt, tokenizer)?.is_some() {
-            // A grammar allows reasoning only after its opening tag, so untagged text is the answer.
-            let start = ReplyStart::after(&prompt_end, ReasoningMode::Optional);
-            splitter = Some(ReasoningStream::new(start));
-        }
+        let splitter = splitter(plan, prompt, &prompt_end, tokenizer)?;
         let has_tools = !plan.tools.is_empty();
         Ok(Self {
             index,
@@ -96,7 +116,8 @@ impl Choice {
             prompt_end,
             splitter,
             reasoning: String::new(),
-            sent_reasoning: false,
+            sent_reasoning: 0,
+            tokenizer: tokenizer.clone(),
             has_tools,
             omitted_specials: plan.omitted_specials(tokenizer),
             begin: echo.len(),
@@ -109,11 +130,10 @@ impl Choice {
         })
     }
 
-    /// Returns the reasoning that precedes a structured output, once the reasoning is complete.
+    /// Returns the reasoning so far, if it is kept out of the text.
     pub(crate) fn thoughts(&self) -> Option<&str> {
-        let is_complete = self.end.is_some() || self.splitter.as_ref()?.is_past_reasoning();
         let reasoning = self.reasoning.trim();
-        (is_complete && !reasoning.is_empty()).then_some(reasoning)
+        (!reasoning.is_empty()).then_some(reasoning)
     }
 
     pub(crate) fn push(&mut self, tokens: &[u32], tokenizer: &Tokenizer) -> Result<(), ModelError> {
@@ -196,10 +216,11 @@ impl Choice {
     }
 
     fn parse_calls(&self, plan: &GenerationRequest) -> Option<calls::ToolCalls> {
-        let reply = if plan.has_grammar() {
-            ParsedReply::without_prompt(&self.text)
+        let format = self.tokenizer.reply_format();
+        let reply = if plan.separates_reasoning(format) {
+            ParsedReply::new(&self.text, "", format, ReasoningMode::Optional)
         } else {
-            ParsedReply::new(&self.text, &self.prompt_end, plan.reasoning)
+            ParsedReply::new(&self.text, &self.prompt_end, format, plan.reasoning)
         };
         reply.tool_calls(&plan.tools)
     }
@@ -228,11 +249,10 @@ impl Choice {
         if reply.plan.chat && !std::mem::replace(&mut self.sent_role, true) {
             deltas.push(Delta::Begin);
         }
-        if !self.sent_reasoning
-            && let Some(thoughts) = self.thoughts()
-        {
-            deltas.push(Delta::Reasoning(thoughts.to_owned()));
-            self.sent_reasoning = true;
+        let thoughts = self.thoughts().unwrap_or_default();
+        if thoughts.len() > self.sent_reasoning {
+            deltas.push(Delta::Reasoning(thoughts[self.sent_reasoning..].to_owned()));
+            self.sent_reasoning = thoughts.len();
         }
         let (text, logprobs) = (self.take_streamable_text(reply), self.logprobs.take());
         if !text.is_empty() || !logprobs.is_null() {
@@ -261,7 +281,13 @@ impl Choice {
             let stops = plan.stop.iter().map(|stop| before(rest, stop));
             let ready = stops.fold(rest.len(), usize::min);
             if self.has_tools {
-                calls::streamable_text_len(&rest[..ready], self.sent_bytes == 0, &plan.tools)
+                let format = self.tokenizer.reply_format();
+                calls::streamable_text_len(
+                    &rest[..ready],
+                    self.sent_bytes == 0,
+                    &plan.tools,
+                    format,
+                )
             } else {
                 ready
             }

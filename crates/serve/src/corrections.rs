@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tina_data::{QuestionTemplate, ReplyFormat, ToolList, reference_message};
+use tina_data::{QuestionTemplate, ReplyWriter, ToolList, reference_message};
 use tina_reward::calls::ExpectedCall;
 
 use crate::{ChatFormat, UserPromptTemplate, messages, request::Fields};
@@ -87,7 +87,7 @@ impl Correction {
             return Err("the prompt is empty".to_owned());
         }
         let reply = reference_message(&self.answer, model);
-        let replies = ReplyFormat::new(model, format.reasoning);
+        let replies = ReplyWriter::new(model, format.reasoning);
         // Feedback on tool calls doesn't record the reasoning before them.
         let answer = if self.is_correct() || reply.text() != self.answer {
             replies.target_tokens(&self.prompt, &reply)

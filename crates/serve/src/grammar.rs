@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use tina_chat::{ToolCallGrammar, ToolCallGrammarError};
 use tina_grammar::Grammar;
 
-use crate::{ApiError, ChatFormat, messages, request::Fields};
+use crate::{ApiError, ChatFormat, request::Fields};
 
 /// The keys of vLLM's `structured_outputs` and the kind of constraint that each selects.
 const KINDS: [(&str, ConstraintKind); 3] = [
@@ -128,10 +128,9 @@ pub(crate) fn for_chat(
     if offered.is_empty() || forced.is_none() && !needs_calls {
         return Ok(answer);
     }
-    let renderer = messages::renderer(fields, &[], format)?;
     let all: Vec<&Value> = offered.iter().collect();
     let grammar = || {
-        let calls = ToolCallGrammar::new(&renderer, &format.text)?;
+        let calls = ToolCallGrammar::new(&format.text.tokenizer);
         Ok(match (forced, answer) {
             (Some(tools), _) => calls.calls(&tools)?,
             (None, Some(answer)) => Grammar::any_of(&[answer, calls.calls(&all)?]),

@@ -42,11 +42,16 @@ mod testing;
 mod translation;
 mod warnings;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
 
 use serde_json::Value;
+use tina_chat::ReplyCheck;
 use tina_config::{AdapterName, RunConfig};
 use tina_data::{QuestionTemplate, ToolList};
+use tina_model::ModelError;
 use tina_model::{Decoder, Distribution, TextModel};
 use tina_proto::v1::SamplingParams;
 use tina_reply::ReasoningMode;
@@ -74,6 +79,8 @@ pub struct ChatFormat {
     /// The run's tool definitions, used for a request that has `tool_choice` but no `tools`.
     pub tools: Vec<Value>,
     pub reasoning: ReasoningMode,
+    /// Caches [`Self::reply_check`].
+    pub checked: OnceLock<ReplyCheck>,
 }
 
 /// The run's prompt template, and the user messages that it is applied to.
@@ -123,7 +130,17 @@ impl ChatFormat {
             system: None,
             tools: Vec::new(),
             reasoning: ReasoningMode::Optional,
+            checked: OnceLock::new(),
         }
+    }
+
+    /// Returns what Tina can read of the replies that the chat template defines.
+    pub fn reply_check(&self) -> Result<&ReplyCheck, ModelError> {
+        if let Some(check) = self.checked.get() {
+            return Ok(check);
+        }
+        let check = ReplyCheck::new(&self.text)?;
+        Ok(self.checked.get_or_init(|| check))
     }
 
     /// Returns the format that a run uses for its prompts during training.
@@ -131,6 +148,7 @@ impl ChatFormat {
         let tools = ToolList::from_config(config).ok().flatten();
         Self {
             reasoning: config.reasoning_mode(),
+            checked: OnceLock::new(),
             sampling: SamplingParams {
                 // Decoding is constrained only if the request specifies a grammar.
                 form: String::new(),

@@ -4,6 +4,7 @@ use serde_json::{Map, Value};
 
 use tina_chat::Renderer;
 use tina_model::{ChatMessage, ChatRole, ChatToolCall};
+use tina_reply::ThinkBlock;
 
 use crate::{ApiError, ChatFormat, UserPromptTemplate, request::Fields};
 
@@ -81,8 +82,25 @@ pub(crate) fn text(
             *content = ask.template.apply(content);
         }
     }
+    if format.text.tokenizer.reply_format().has_own_delimiters() {
+        messages.iter_mut().for_each(move_reasoning_to_its_field);
+    }
     let text = renderer.conversation(messages, format.system.clone());
     text.map_err(|error| ApiError::field("messages", error))
+}
+
+/// Takes a think block out of a reply's content, so that the template writes it in its own delimiters.
+fn move_reasoning_to_its_field(message: &mut ChatMessage) {
+    if message.role == ChatRole::Assistant
+        && let Some(ThinkBlock {
+            reasoning,
+            rest: Some(rest),
+        }) = ThinkBlock::at_start(message.text())
+    {
+        let (reasoning, rest) = (reasoning.trim().to_owned(), rest.trim_start().to_owned());
+        message.reasoning.get_or_insert(reasoning);
+        message.content = Some(rest);
+    }
 }
 
 fn within(at: usize, error: &ApiError) -> ApiError {

@@ -187,4 +187,6 @@ impl Reply {
 }
 
 #[cfg(test)]
+mod formats;
+#[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use tina_config::{MAX_STOP_BYTES, MAX_STOPS};
 use tina_grammar::Grammar;
 use tina_model::{Distribution, Tokenizer};
 use tina_proto::v1::SamplingParams;
-use tina_reply::{ReasoningMode, ReplyStart, prefilled_tags};
+use tina_reply::{ReasoningMode, ReplyFormat, ReplyStart, prefilled_tags};
 
 use crate::{ApiError, ChatFormat, ServedModel, UserPromptTemplate, grammar, messages};
 
@@ -64,6 +64,12 @@ pub(crate) struct GenerationRequest {
 }
 
 impl GenerationRequest {
+    /// Returns whether the reasoning gets a field of its own. Otherwise it stays in the content, in
+    /// tags that clients know and that the chat template accepts back.
+    pub(crate) fn separates_reasoning(&self, format: &ReplyFormat) -> bool {
+        self.has_grammar() || self.chat && format.has_own_delimiters()
+    }
+
     /// Returns the prompt of the choice with this index.
     pub(crate) fn prompt_of(&self, answer: usize) -> &[u32] {
         &self.prompts[answer / self.count as usize]
@@ -153,9 +159,9 @@ pub(crate) fn chat(
         tokens.map_err(|error| ApiError::field("messages", error))
     })?;
     let prompt_end = tina_grammar::prompt_end(plan.prompt_of(0), &format.text.tokenizer)?;
-    let start = ReplyStart::after(&prompt_end, plan.reasoning);
-    // The reasoning before a structured output has a field of its own.
-    if matches!(start, ReplyStart::Opened(_)) && !plan.has_grammar() {
+    let reply_format = format.text.tokenizer.reply_format();
+    let start = ReplyStart::after(&prompt_end, reply_format, plan.reasoning);
+    if matches!(start, ReplyStart::Opened(_)) && !plan.separates_reasoning(reply_format) {
         plan.opened_reasoning = prefilled_tags(&prompt_end).to_owned();
     }
     if served.feedback.is_some() {
@@ -208,6 +214,11 @@ pub(crate) fn chat_with(
         return Err(ApiError::field("top_logprobs", "must be from 0 to 20"));
     }
     check_tools(&offered)?;
+    if !offered.is_empty()
+        && let Some(problem) = format.reply_check()?.tool_call_problem()
+    {
+        return Err(ApiError::field("tools", problem));
+    }
     let plan = GenerationRequest {
         chat: true,
         reasoning: format.reasoning,

@@ -54,6 +54,20 @@ pub(crate) fn tokenizer_with(marks: &[&str]) -> Tokenizer {
     Tokenizer::from_json(tokenizer_json(marks).to_string().as_bytes()).unwrap()
 }
 
+/// Returns a model without weights or a chat template, whose tokenizer is [`tokenizer_with`].
+pub(crate) fn text_model_with(marks: &[&str]) -> TextModel {
+    let mut config = config();
+    config.vocab_size += marks.len();
+    TextModel {
+        config,
+        tokenizer: tokenizer_with(marks),
+        chat: None,
+        dialect: tina_model::TemplateDialect::Transformers,
+        special_tokens: Vec::new(),
+        stop_token_ids: Vec::new(),
+    }
+}
+
 fn config_json() -> Value {
     json!({
         "model_type": "llama", "vocab_size": 258, "hidden_size": 64, "intermediate_size": 64,
@@ -94,6 +108,7 @@ pub(crate) fn served() -> ServedModel {
             system: None,
             tools: Vec::new(),
             reasoning: Default::default(),
+            checked: Default::default(),
         },
         decoder: Arc::new(decoder),
         run: None,

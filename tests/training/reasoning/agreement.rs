@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tina_base::RoundId;
 use tina_chat::KeptMarkers;
 use tina_coordinator::load_config;
-use tina_data::ReplyFormat;
+use tina_data::ReplyWriter;
 use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::ChatMessage;
 use tina_proto::v1::Completion;
@@ -129,7 +129,12 @@ impl Setting {
         let text = KeptMarkers::ALL
             .decode(tokens, &self.format.text.tokenizer)
             .unwrap();
-        let reply = ParsedReply::new(&text, &self.prompt, self.format.reasoning);
+        let reply = ParsedReply::new(
+            &text,
+            &self.prompt,
+            self.format.text.tokenizer.reply_format(),
+            self.format.reasoning,
+        );
         let accepts = |verifier: Verifier, reference| {
             verifier
                 .verify(&ReferenceAnswer::read(reference), &reply)
@@ -212,7 +217,7 @@ fn all_consumers_agree_on_where_the_reasoning_ends() {
                 reasoning: rng.random_bool(0.7).then(|| answer.replace('4', "5")),
                 ..ChatMessage::assistant(answer)
             };
-            let format = ReplyFormat::new(&setting.format.text, setting.format.reasoning);
+            let format = ReplyWriter::new(&setting.format.text, setting.format.reasoning);
             let target = format.target_tokens(&setting.prompt, &reply).unwrap();
             assert!(
                 !setting.verdicts(answer, &target).contains(&false),
@@ -279,7 +284,12 @@ async fn leaving_out_a_tag_never_pays_in_a_recipe() {
             let tokens: Vec<u32> = (0..rng.random_range(1..400)).collect();
             let completions = texts.each_ref().map(|text| CompletionToScore {
                 view: CompletionView {
-                    reply: ParsedReply::new(text, prompt, config.reasoning_mode()),
+                    reply: ParsedReply::new(
+                        text,
+                        prompt,
+                        tina_reply::ReplyFormat::unknown(),
+                        config.reasoning_mode(),
+                    ),
                     tokens: CompletionTokens::Ids(&tokens),
                     reference: &reference,
                     truncated: false,

@@ -34,7 +34,7 @@ pub(super) enum TagTokens {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scripted {
     pub(super) template: Template,
-    pub(super) tags: ThinkTags,
+    pub(super) tags: ThinkTags<'static>,
     pub(super) tag_tokens: TagTokens,
 }
 
@@ -50,47 +50,12 @@ impl Scripted {
     /// Replaces the bench's model. Each piece of `script` is a token that determines the next one,
     /// so a repeated piece loops. Other text has a token for each character.
     pub(super) fn write(self, bench: &Bench, script: &[&str]) -> TextModel {
-        let mut added = vec![("<unk>", true), ("<|im_start|>", true), (END, true)];
+        let mut added = Vec::new();
         if self.tag_tokens != TagTokens::Characters {
             let is_special = self.tag_tokens == TagTokens::Special;
             added.extend([(self.tags.open, is_special), (self.tags.close, is_special)]);
         }
-        let mut vocabulary: Vec<String> =
-            added.iter().map(|(text, _)| (*text).to_owned()).collect();
-        vocabulary.extend((' '..='~').chain(['\n']).map(String::from));
-        for piece in script {
-            if !vocabulary.iter().any(|known| known == piece) {
-                vocabulary.push((*piece).to_owned());
-            }
-        }
-
-        let added = added.iter().enumerate().map(|(id, (text, special))| {
-            json!({"id": id, "content": text, "special": special, "single_word": false, "lstrip": false,
-                   "rstrip": false, "normalized": false})
-        });
-        let ids: Map<_, _> = vocabulary
-            .iter()
-            .cloned()
-            .zip((0..).map(|id| json!(id)))
-            .collect();
-        let tokenizer = json!({
-            "version": "1.0", "added_tokens": added.collect::<Vec<_>>(), "decoder": {"type": "ByteFallback"},
-            "model": {"type": "BPE", "vocab": ids, "merges": [], "unk_token": "<unk>"},
-        });
-        let settings = json!({"chat_template": self.template(), "eos_token": END, "bos_token": "<|im_start|>"});
-        fs::write(bench.path("model/tokenizer.json"), tokenizer.to_string()).unwrap();
-        fs::write(
-            bench.path("model/tokenizer_config.json"),
-            settings.to_string(),
-        )
-        .unwrap();
-
-        let script: Vec<usize> = script
-            .iter()
-            .map(|piece| ids[*piece].as_u64().unwrap() as usize)
-            .collect();
-        write_weights(bench, vocabulary.len(), &script);
-        open_text(&ModelSource::Folder(bench.path("model"))).unwrap()
+        write_model(bench, &self.template(), &added, script)
     }
 
     fn template(self) -> String {
@@ -121,6 +86,56 @@ impl Scripted {
             .replace("<think>", self.tags.open)
             .replace("</think>", self.tags.close)
     }
+}
+
+/// Like [`Scripted::write`], for any template. `more` are added tokens, each with whether it is special.
+pub(super) fn write_model(
+    bench: &Bench,
+    template: &str,
+    more: &[(&str, bool)],
+    script: &[&str],
+) -> TextModel {
+    let added = [
+        &[("<unk>", true), ("<|im_start|>", true), (END, true)],
+        more,
+    ]
+    .concat();
+    let mut vocabulary: Vec<String> = added.iter().map(|(text, _)| (*text).to_owned()).collect();
+    vocabulary.extend((' '..='~').chain(['\n']).map(String::from));
+    for piece in script {
+        if !vocabulary.iter().any(|known| known == piece) {
+            vocabulary.push((*piece).to_owned());
+        }
+    }
+
+    let added = added.iter().enumerate().map(|(id, (text, special))| {
+        json!({"id": id, "content": text, "special": special, "single_word": false, "lstrip": false,
+                   "rstrip": false, "normalized": false})
+    });
+    let ids: Map<_, _> = vocabulary
+        .iter()
+        .cloned()
+        .zip((0..).map(|id| json!(id)))
+        .collect();
+    let tokenizer = json!({
+        "version": "1.0", "added_tokens": added.collect::<Vec<_>>(), "decoder": {"type": "ByteFallback"},
+        "model": {"type": "BPE", "vocab": ids, "merges": [], "unk_token": "<unk>"},
+    });
+    let settings =
+        json!({"chat_template": template, "eos_token": END, "bos_token": "<|im_start|>"});
+    fs::write(bench.path("model/tokenizer.json"), tokenizer.to_string()).unwrap();
+    fs::write(
+        bench.path("model/tokenizer_config.json"),
+        settings.to_string(),
+    )
+    .unwrap();
+
+    let script: Vec<usize> = script
+        .iter()
+        .map(|piece| ids[*piece].as_u64().unwrap() as usize)
+        .collect();
+    write_weights(bench, vocabulary.len(), &script);
+    open_text(&ModelSource::Folder(bench.path("model"))).unwrap()
 }
 
 /// Gives each token of the script a dimension of its own, which the output layer maps to the next

@@ -9,6 +9,7 @@ use std::{
 use tina_base::threads;
 use tina_config::RunConfig;
 use tina_data::{Prompt, suites::LoadedSuite};
+use tina_model::Tokenizer;
 use tina_proto::v1;
 use tina_run::adapters::AdapterChange;
 use tina_scheduler::{Command, EvalDone, Event};
@@ -22,6 +23,7 @@ pub(super) struct PendingEvaluation {
     prompts: Vec<Arc<Prompt>>,
     suites: Vec<LoadedSuite>,
     config: Arc<RunConfig>,
+    tokenizer: Arc<Tokenizer>,
     since: Duration,
     record: OnceLock<v1::EvalRecord>,
 }
@@ -30,7 +32,14 @@ impl PendingEvaluation {
     /// Computes the record, or blocks until another thread has.
     fn record(&self) -> &v1::EvalRecord {
         self.record.get_or_init(|| {
-            eval_record_with_suites(&self.done, &self.prompts, &self.suites, &self.config)
+            let format = self.tokenizer.reply_format();
+            eval_record_with_suites(
+                &self.done,
+                &self.prompts,
+                &self.suites,
+                &self.config,
+                format,
+            )
         })
     }
 }
@@ -59,6 +68,7 @@ impl EventLoop {
             prompts: self.prompts.for_groups(&done.groups),
             suites: self.prompts.dataset().suites().to_vec(),
             config: self.config.clone(),
+            tokenizer: self.tokenizer.clone(),
             since: self.reporter.now(),
             record: OnceLock::new(),
             done,

@@ -1,7 +1,8 @@
 //! Builds the target tokens for supervised fine-tuning (SFT), which the `[sft]` section configures.
 
 mod block_layout;
-mod reply_format;
+mod own_delimiters;
+mod reply_writer;
 mod turns;
 
 use std::collections::HashMap;
@@ -21,7 +22,7 @@ use crate::{
     object, rows,
 };
 
-pub use self::reply_format::{ReplyFormat, reference_message};
+pub use self::reply_writer::{ReplyWriter, reference_message};
 
 /// A placeholder for finding the assistant's response in a rendered chat template.
 const ANSWER: &str = "@answer@";
@@ -102,7 +103,7 @@ fn dropped_reasoning_warning(id: &str) -> String {
 struct TargetWriter<'a> {
     config: &'a RunConfig,
     model: &'a TextModel,
-    format: ReplyFormat<'a>,
+    format: ReplyWriter<'a>,
     /// The text before each assistant message, if earlier messages are trained on too.
     reply_header: Option<String>,
 }
@@ -113,7 +114,7 @@ impl<'a> TargetWriter<'a> {
         Self {
             config,
             model,
-            format: ReplyFormat::new(model, config.reasoning_mode()),
+            format: ReplyWriter::new(model, config.reasoning_mode()),
             reply_header: if config.sft.all_turns {
                 chat.and_then(turns::reply_header)
             } else {
@@ -195,7 +196,11 @@ impl<'a> TargetWriter<'a> {
 
     /// Returns whether a target has reasoning although its prompt turns thinking off.
     fn drops_reasoning(&self, prompt: &Prompt) -> bool {
-        ReplyStart::after(&prompt.text, self.config.reasoning_mode()) == ReplyStart::Closed
+        ReplyStart::after(
+            &prompt.text,
+            self.model.tokenizer.reply_format(),
+            self.config.reasoning_mode(),
+        ) == ReplyStart::Closed
             && self
                 .reply(prompt, 0)
                 .is_ok_and(|reply| reasoning_of(&reply).is_some())

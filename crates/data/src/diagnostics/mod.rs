@@ -7,3 +7,4 @@
 pub(crate) mod check;
 pub(crate) mod model_fit;
 pub(crate) mod references;
+pub(crate) mod replies;

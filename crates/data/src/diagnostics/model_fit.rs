@@ -2,6 +2,7 @@
 //! only `model.source` of a config is changed. The evidence is the model's tokenizer and its own template.
 
 use regex::regex;
+use tina_chat::ReplyCheck;
 use tina_config::RunConfig;
 use tina_model_files::{ChatMessage, ChatTemplate, ModelError, TextModel};
 use tina_reply::{ReplyStart, ThinkTags, tags::is_tag};
@@ -15,11 +16,13 @@ use crate::{DataError, prompts::render::chat_template};
 /// Fails if there is no chat template, or if it can't render a simple conversation for this model.
 pub fn model_fit_warnings(config: &RunConfig, model: &TextModel) -> Result<Vec<String>, DataError> {
     let mut warnings = Vec::new();
-    let prompt = match chat_template(config, model)? {
+    let mut configured = model.clone();
+    configured.set_chat(chat_template(config, model)?);
+    let prompt = match &configured.chat {
         Some(template) => {
-            let turn = match Turn::render(&template, config) {
+            let turn = match Turn::render(template, config) {
                 Ok(turn) => turn,
-                Err(error) => return Ok(vec![explain_failure(&error, &template, config, model)?]),
+                Err(error) => return Ok(vec![explain_failure(&error, template, config, model)?]),
             };
             if config.data.chat_template.is_some() {
                 warnings.extend(template_warning(&turn, config, model));
@@ -29,8 +32,13 @@ pub fn model_fit_warnings(config: &RunConfig, model: &TextModel) -> Result<Vec<S
         None => config.data.prompt_template.clone(),
     };
 
-    let start = ReplyStart::after(&prompt, config.reasoning_mode());
+    let format = configured.tokenizer.reply_format();
+    let start = ReplyStart::after(&prompt, format, config.reasoning_mode());
     warnings.extend(reasoning_warning(start, config, model));
+    // A template whose tokens the model lacks has been reported above.
+    if let Ok(check) = ReplyCheck::new(&configured) {
+        warnings.extend(check.problems());
+    }
     Ok(warnings)
 }
 
@@ -153,14 +161,21 @@ fn with_remedy(evidence: &str, model: &TextModel) -> String {
 }
 
 /// The model's own template decides, because a family's models share a tokenizer whether or not they think.
-fn think_tags(model: &TextModel) -> Option<ThinkTags> {
+fn think_tags(model: &TextModel) -> Option<ThinkTags<'_>> {
+    if let Some(own) = model.tokenizer.reply_format().own_think_tags() {
+        return Some(own);
+    }
     ThinkTags::ALL.into_iter().find(|tags| match &model.chat {
         Some(own) => own.text().contains(tags.open) || own.text().contains(tags.close),
         None => model.tokenizer.has_token(tags.close),
     })
 }
 
-fn reasoning_warning(start: ReplyStart, config: &RunConfig, model: &TextModel) -> Option<String> {
+fn reasoning_warning(
+    start: ReplyStart<'_>,
+    config: &RunConfig,
+    model: &TextModel,
+) -> Option<String> {
     let tag_reward = config
         .reward
         .iter()
@@ -201,7 +216,7 @@ fn scores_only_after_reasoning(reward: &Reward) -> bool {
     let RewardKind::Accuracy(accuracy) = &reward.kind else {
         return false;
     };
-    let ends_reasoning = |marker: &String| ThinkTags::from_template(marker).is_some();
+    let ends_reasoning = |marker: &String| ThinkTags::closed_in(marker).is_some();
     !accuracy.after.is_empty() && accuracy.after.iter().all(ends_reasoning)
 }
 

@@ -16,7 +16,7 @@ use tina_chat::{
 use tina_config::RunConfig;
 use tina_grammar::Grammar;
 use tina_model_files::{ChatMessage, ChatRole, ChatTemplate, ModelError, TextModel, WordEncoder};
-use tina_reply::{ReasoningMode, ReplyStart, ThinkTags};
+use tina_reply::{ReasoningMode, ReplyFormat, ReplyStart, ThinkTags};
 use tina_reward::task::TaskName;
 
 use crate::{
@@ -161,6 +161,7 @@ impl<'a> PromptRenderer<'a> {
                 }
 
                 let chat = ExampleChat {
+                    format: self.model.tokenizer.reply_format(),
                     example,
                     template,
                     system,
@@ -232,7 +233,7 @@ impl<'a> PromptRenderer<'a> {
         let functions = chat.tools.functions();
         let renderer = Renderer::new(template, &self.model.tokenizer, functions, Map::new());
         let grammar = if self.tool_schemas && !functions.is_empty() {
-            let grammar = ToolCallGrammar::new(&renderer, self.model)?;
+            let grammar = ToolCallGrammar::new(&self.model.tokenizer);
             Some(grammar.text_or_calls(&functions.iter().collect::<Vec<_>>())?)
         } else {
             None
@@ -321,6 +322,7 @@ fn failed(example: &Example, error: impl Error + Send + Sync + 'static) -> DataE
 struct ExampleChat<'a> {
     example: &'a Example,
     template: &'a ChatTemplate,
+    format: &'a ReplyFormat,
     system: Option<&'a str>,
     tools: Option<&'a ToolRenderer<'a>>,
 }
@@ -346,7 +348,9 @@ impl ExampleChat<'_> {
             .filter_map(reasoning_of)
             .all(|reasoning| prompt.contains(reasoning));
         // With thinking turned off, the reasoning that the prompt has kept must not be trained on.
-        if is_kept && ReplyStart::after(prompt, ReasoningMode::Optional) != ReplyStart::Closed {
+        if is_kept
+            && ReplyStart::after(prompt, self.format, ReasoningMode::Optional) != ReplyStart::Closed
+        {
             return Ok(replies);
         }
 
@@ -402,10 +406,7 @@ fn render_chat(
 }
 
 /// Returns the think tags of a model's chat template or vocabulary.
-pub(crate) fn own_tags(model: &TextModel) -> Option<ThinkTags> {
-    let in_template = model
-        .chat
-        .as_ref()
-        .and_then(|chat| ThinkTags::from_template(chat.text()));
+pub(crate) fn own_tags(model: &TextModel) -> Option<ThinkTags<'_>> {
+    let in_template = model.tokenizer.reply_format().think_tags();
     in_template.or_else(|| tina_grammar::think_tokens(&model.tokenizer))
 }

@@ -60,7 +60,7 @@ impl Suite {
 
         if let Some(first) = prompts.first().filter(|first| first.is_benchmark) {
             rows.caveats
-                .extend(inherited_keys_caveat(&self.name, first, &config));
+                .extend(inherited_keys_caveat(&self.name, first, &config, &model));
         }
         Ok(RenderedSuite {
             examples: rows.examples,
@@ -73,12 +73,18 @@ impl Suite {
 
 /// Names the run's keys that can make a benchmark's correct answer wrong. They still apply, because the
 /// model itself may need them.
-fn inherited_keys_caveat(name: &str, prompt: &Prompt, config: &RunConfig) -> Option<String> {
+fn inherited_keys_caveat(
+    name: &str,
+    prompt: &Prompt,
+    config: &RunConfig,
+    model: &TextModel,
+) -> Option<String> {
     let mut keys = Vec::new();
     if !config.sampling.stop.is_empty() {
         keys.push("sampling.stop");
     }
-    if ReplyStart::after(&prompt.text, config.reasoning_mode()) == ReplyStart::Required {
+    let format = model.tokenizer.reply_format();
+    if ReplyStart::after(&prompt.text, format, config.reasoning_mode()) == ReplyStart::Required {
         keys.push("data.require_reasoning");
     }
     if keys.is_empty() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use tina_reply::{ParsedReply, ReasoningMode};
+use tina_reply::ParsedReply;
 use tina_reward::{ReferenceAnswer, Verifier};
 
 use crate::{Example, ToolList, synthetic::RemotePrompt};
@@ -214,7 +214,7 @@ impl GenerationTask {
         let prompt = format!("Answer with one of: {}.", self.labels().join(", "));
         let verdict = verifier.verify(
             &ReferenceAnswer::read(&example.answer),
-            &ParsedReply::new(reply, &prompt, ReasoningMode::Optional),
+            &ParsedReply::without_template(reply, &prompt),
         );
         // The verifier doesn't score long free-text answers, so also accept a reply that equals the
         // answer exactly.

@@ -68,6 +68,7 @@ pub(super) fn load(
     let spec = EvaluationSpec {
         config: config.clone(),
         prompt: options.prompt,
+        reply_format: Arc::new(text.tokenizer.reply_format().clone()),
         names,
         digests: policies.iter().map(|one| one.version.digest).collect(),
         caveats,

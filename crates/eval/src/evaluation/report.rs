@@ -13,7 +13,7 @@ use tina_coordinator::metrics::{
 };
 use tina_data::Prompt;
 use tina_proto::v1;
-use tina_reply::{ParsedReply, ReasoningMode};
+use tina_reply::{ParsedReply, ReasoningMode, ReplyFormat};
 use tina_results::{
     measure::{Measure, format_rewards},
     outcome::{Outcome, deciding_reward},
@@ -139,6 +139,7 @@ pub struct EvaluationReport {
 pub(super) struct EvaluationSpec {
     pub(super) config: Arc<RunConfig>,
     pub(super) prompt: PromptStyle,
+    pub(super) reply_format: Arc<ReplyFormat>,
     /// The names of the adapters, and the digests of their files.
     pub(super) names: Vec<String>,
     pub(super) digests: Vec<Digest>,
@@ -162,6 +163,7 @@ struct AdapterResults<'a> {
 struct SuiteResults {
     name: String,
     examples: Vec<ScoredExample>,
+    reply_format: Arc<ReplyFormat>,
 }
 
 /// One row of a suite.
@@ -248,6 +250,7 @@ fn suites(
     let suite = |(name, count): &(String, usize)| SuiteResults {
         name: name.clone(),
         examples: problems.by_ref().take(*count).collect(),
+        reply_format: asked.reply_format.clone(),
     };
     Ok(sizes.iter().map(suite).collect())
 }
@@ -392,7 +395,12 @@ impl SuiteResults {
             if completion.correct {
                 return Vote::Correct;
             }
-            let reply = ParsedReply::new(&completion.text, &prompt.text, reasoning);
+            let reply = ParsedReply::new(
+                &completion.text,
+                &prompt.text,
+                &self.reply_format,
+                reasoning,
+            );
             let verified = verifier.verify(&prompt.reference, &reply);
             verified
                 .answer
@@ -425,7 +433,12 @@ impl SuiteResults {
                 input: &example.prompt.input,
                 is_correct: answer.correct,
                 ..Output::new(
-                    &ParsedReply::new(&answer.text, &example.prompt.text, reasoning),
+                    &ParsedReply::new(
+                        &answer.text,
+                        &example.prompt.text,
+                        &self.reply_format,
+                        reasoning,
+                    ),
                     &example.prompt.reference,
                 )
             })

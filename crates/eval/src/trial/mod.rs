@@ -19,7 +19,7 @@ use tina_coordinator::{
 use tina_data::{Prompt, ReferenceReport};
 use tina_detect::TargetKind;
 use tina_model::{LoraConfig, TextModel};
-use tina_reply::ParsedReply;
+use tina_reply::{ParsedReply, ReplyFormat};
 use tina_results::{
     Completion,
     statistics::{Estimate, Tally, mean_share, pass_at_1},
@@ -137,7 +137,7 @@ impl Trial {
         let all: Vec<Arc<Prompt>> = data.train().collect();
         let given = ReferenceProfile::from_prompts(&all);
         let labels = labels(&given.kind);
-        let examples = examples(config, samples, &labels);
+        let examples = examples(config, samples, &labels, text.tokenizer.reply_format());
 
         let tallies = examples.iter().map(|example| tally(&example.answers));
         let right = pass_at_1(&tallies.collect::<Vec<_>>());
@@ -184,6 +184,7 @@ fn examples(
     config: &RunConfig,
     samples: &TrialSamples,
     labels: &[ReferenceAnswer],
+    format: &ReplyFormat,
 ) -> Vec<TrialExample> {
     let mut examples = Vec::new();
     for (prompt, number) in samples.prompts.iter().zip(0_u32..) {
@@ -192,7 +193,7 @@ fn examples(
             .iter()
             .filter(|completion| completion.id().group.number() == number)
             .map(|completion| TrialCompletion {
-                readable: is_readable(completion, prompt, config, labels),
+                readable: is_readable(completion, prompt, config, labels, format),
                 completion: completion.clone(),
             })
             .collect();
@@ -277,6 +278,7 @@ fn is_readable(
     prompt: &Prompt,
     config: &RunConfig,
     labels: &[ReferenceAnswer],
+    format: &ReplyFormat,
 ) -> bool {
     if completion.correct {
         return completion.judged;
@@ -284,7 +286,12 @@ fn is_readable(
     let Some(judge) = config.eval_verifier() else {
         return completion.judged;
     };
-    let reply = ParsedReply::new(&completion.text, &prompt.text, config.reasoning_mode());
+    let reply = ParsedReply::new(
+        &completion.text,
+        &prompt.text,
+        format,
+        config.reasoning_mode(),
+    );
     let explain = |reference| judge.verify(reference, &reply);
     if labels.is_empty() {
         return explain(&prompt.reference).answer.is_some();

@@ -13,10 +13,28 @@ const CALL: LiteralStyle = LiteralStyle {
 };
 
 /// Parses the value at the start of a text, and returns it with the remaining text.
-pub(super) fn value(text: &str) -> Option<(Value, &str)> {
-    let mut reader = LiteralReader::new(text, &CALL);
+pub(crate) fn value(text: &str) -> Option<(Value, &str)> {
+    quoted_value(text, None)
+}
+
+/// Like [`value`], for a format whose strings may be enclosed in the marker `quote`.
+pub(super) fn quoted_value<'a>(text: &'a str, quote: Option<&str>) -> Option<(Value, &'a str)> {
+    let mut reader = LiteralReader::new(text, &CALL).with_quote(quote);
     let value = reader.value()?;
-    Some((value, reader.rest))
+    Some((value, &text[text.len() - reader.rest.len()..]))
+}
+
+/// Parses an object, or a string that contains one as in OpenAI's API.
+pub(crate) fn object(text: &str) -> Option<(Map<String, Value>, &str)> {
+    let (value, rest) = value(text)?;
+    let value = match value {
+        Value::String(inside) => whole(&inside)?,
+        value => value,
+    };
+    match value {
+        Value::Object(object) => Some((object, rest)),
+        _ => None,
+    }
 }
 
 pub(super) fn whole(text: &str) -> Option<Value> {

@@ -12,6 +12,17 @@ pub(super) fn find<'a>(tools: &'a [Value], name: &str) -> Option<&'a Value> {
     functions.find(|function| function["name"] == name)
 }
 
+/// Like [`find`], but ignores a namespace such as `functions.` if the name is unknown with it.
+pub(super) fn find_named<'a>(tools: &'a [Value], name: &str) -> Option<&'a Value> {
+    find(tools, name).or_else(|| find(tools, name.rsplit('.').next()?))
+}
+
+/// Returns whether a model has only echoed a function's schema, which is not a call.
+pub(super) fn is_schema(arguments: &Map<String, Value>) -> bool {
+    arguments.get("properties").is_some_and(Value::is_object)
+        && arguments.get("type").is_some_and(|kind| kind == "object")
+}
+
 pub(super) struct ToolCallParser<'a> {
     pub(super) tools: &'a [Value],
 }
@@ -104,10 +115,7 @@ impl ToolCallParser<'_> {
         let name = names.find_map(|key| value[key].as_str())?;
         let mut keys = ["arguments", "parameters", "args"].into_iter();
         let arguments = match keys.find_map(|key| value.get(key)) {
-            // The model has only echoed the function's schema, which is not a call.
-            Some(schema) if schema["properties"].is_object() && schema["type"] == "object" => {
-                return None;
-            }
+            Some(Value::Object(arguments)) if is_schema(arguments) => return None,
             Some(Value::Object(arguments)) => arguments.clone(),
             Some(Value::String(text)) => literal::whole(text)?.as_object()?.clone(),
             None | Some(Value::Null) if self.needs_nothing(name) => Map::new(),
@@ -118,9 +126,8 @@ impl ToolCallParser<'_> {
 
     /// Creates a tool call. A namespace prefix is removed (`functions.add` becomes `add`) if the
     /// remaining name is a known function.
-    fn call(&self, name: &str, arguments: Map<String, Value>) -> ParsedToolCall {
-        let mut names = [name, name.rsplit('.').next().unwrap_or(name)].into_iter();
-        let known = names.find(|name| find(self.tools, name).is_some());
+    pub(super) fn call(&self, name: &str, arguments: Map<String, Value>) -> ParsedToolCall {
+        let known = find_named(self.tools, name).and_then(|function| function["name"].as_str());
         ParsedToolCall::new(known.unwrap_or(name), arguments)
     }
 
@@ -179,7 +186,7 @@ fn content(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Converts a parameter's text to a value. The schema decides whether `1` is a number or a string.
-fn typed(text: &str, schema: Option<&Value>) -> Value {
+pub(super) fn typed(text: &str, schema: Option<&Value>) -> Value {
     let is_allowed = |value: &Value| schema.is_some_and(|schema| allows(schema, value));
     let value = literal::whole(text).filter(is_allowed);
     value.unwrap_or_else(|| text.into())

@@ -238,14 +238,24 @@ fn arbitrary_output_is_parsed_safely_and_streamed_text_never_contains_a_call() {
         if round % 2 == 0 {
             answer += CALLS[dice.below(4)];
         }
-        assert!(answer.is_char_boundary(streamable_text_len(&answer, true, &[add()])));
+        assert!(answer.is_char_boundary(streamable_text_len(
+            &answer,
+            true,
+            &[add()],
+            crate::ReplyFormat::unknown()
+        )));
         let Some((before, _)) = found(&answer) else {
             continue;
         };
         count += 1;
         let mut streamed = 0;
         for (end, _) in answer.char_indices() {
-            streamed += streamable_text_len(&answer[streamed..end], streamed == 0, &[add()]);
+            streamed += streamable_text_len(
+                &answer[streamed..end],
+                streamed == 0,
+                &[add()],
+                crate::ReplyFormat::unknown(),
+            );
         }
         let text = &answer[..streamed];
         assert!(

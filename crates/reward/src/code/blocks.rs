@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     fn code_blocks(completion: &str, prompt: &str) -> Vec<String> {
-        super::code_blocks(&ParsedReply::new(completion, prompt, Default::default()))
+        super::code_blocks(&ParsedReply::without_template(completion, prompt))
     }
 
     #[test]

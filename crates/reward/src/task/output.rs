@@ -102,8 +102,7 @@ mod tests {
 
     #[test]
     fn reasoning_that_never_ends_has_no_answer() {
-        let answer =
-            |text, prompt| final_answer(&ParsedReply::new(text, prompt, Default::default()));
+        let answer = |text, prompt| final_answer(&ParsedReply::without_template(text, prompt));
         assert_eq!(answer("<think>a</think> b ", ""), "b");
         assert_eq!(answer("<think>so b", ""), "");
         assert_eq!(answer("so b", "Why?<think>\n"), "");

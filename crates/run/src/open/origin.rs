@@ -8,6 +8,7 @@ use tina_base::digest::{hex, sha256};
 use tina_config::RunConfig;
 use tina_data::{Dataset, prompts_to_json, read_chat_template};
 use tina_model_files::{ADAPTER_WEIGHTS, ChatTemplate, ModelSource, TemplateDialect, TextModel};
+use tina_reply::{ReplyFormat, Vocabulary};
 
 use crate::{
     folder::CHAT_TEMPLATE_FILE,
@@ -40,6 +41,32 @@ impl Origin {
     pub fn read(journal: &JournalReader) -> Result<Option<Self>, RunError> {
         let origin = journal.origin()?.map(|json| serde_json::from_str(&json));
         origin.transpose().map_err(damaged)
+    }
+
+    /// Returns the format of the run's replies, as far as its chat template alone shows it.
+    pub fn reply_format(&self) -> ReplyFormat {
+        let text = self.chat_template.as_deref().unwrap_or_default();
+        match ChatTemplate::new(text, &self.special_tokens) {
+            Ok(template) => ReplyFormat::derive(&template, Vocabulary::default()),
+            Err(_) => ReplyFormat::default(),
+        }
+    }
+
+    /// Earlier releases stopped at a token that also ends the reasoning, and not at the one that ends
+    /// a tool call. Correcting that is no change of the model's stop tokens.
+    fn with_corrected_stop_tokens(mut self, text: &TextModel) -> Self {
+        let format = text.tokenizer.reply_format();
+        let decode = |id: &u32| text.tokenizer.decode(&[*id], false).unwrap_or_default();
+        let (then, now) = (&self.stop_token_ids, &text.stop_token_ids);
+
+        let mut added = now.iter().filter(|id| !then.contains(id)).map(decode);
+        let mut removed = then.iter().filter(|id| !now.contains(id)).map(decode);
+        if added.all(|token| format.end_tokens().contains(&token))
+            && removed.all(|token| !token.is_empty() && format.delimits_text(&token))
+        {
+            self.stop_token_ids.clone_from(now);
+        }
+        self
     }
 
     /// Returns the dialect of a stored run's prompts, given the result of [`Self::read`].
@@ -156,10 +183,9 @@ impl RunRecord {
             rows_digest: data.rows_digest(),
             initial_adapter,
         };
-        let base_model = TextModel {
-            chat: own_template.cloned(),
-            ..text.clone()
-        };
+        let earlier = earlier.map(|earlier| earlier.with_corrected_stop_tokens(text));
+        let mut base_model = text.clone();
+        base_model.set_chat(own_template.cloned());
         Ok(Self {
             // The template has rendered the dataset, so it may refuse other conversations.
             fit_warnings: tina_data::model_fit_warnings(config, &base_model).unwrap_or_default(),

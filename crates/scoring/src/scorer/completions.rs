@@ -202,6 +202,7 @@ impl Scorer {
             reply: ParsedReply::new(
                 &text,
                 prompt.map_or("", |prompt| &prompt.text),
+                tokenizer.reply_format(),
                 self.reasoning,
             ),
             tokens: CompletionTokens::Ids(completion.tokens()),

@@ -93,7 +93,14 @@ impl Scorer {
         let prompt_text = prompt.as_ref().map_or("", |prompt| &prompt.text);
         let replies: Vec<ParsedReply<'_>> = group
             .iter()
-            .map(|one| ParsedReply::new(&one.text, prompt_text, self.reasoning))
+            .map(|one| {
+                ParsedReply::new(
+                    &one.text,
+                    prompt_text,
+                    tokenizer.reply_format(),
+                    self.reasoning,
+                )
+            })
             .collect();
 
         let mut own: Vec<Completion> = group.iter().map(|one| Completion::clone(one)).collect();

@@ -18,7 +18,7 @@ fn scorer(rewards: &str) -> Scorer {
 /// Creates a view of a completion that is `tokens` long.
 fn view<'a>(text: &'a str, reference: &'a ReferenceAnswer, tokens: usize) -> CompletionToScore<'a> {
     let view = CompletionView {
-        reply: ParsedReply::new(text, "", Default::default()),
+        reply: ParsedReply::without_template(text, ""),
         tokens: CompletionTokens::Count(tokens),
         reference,
         truncated: false,

@@ -165,9 +165,11 @@ impl Family {
             self.tells, self.message
         );
         let text = &mut served.format.text;
-        text.chat = Some(ChatTemplate::new(&template, &[]).unwrap());
         text.tokenizer = tokenizer_with(self.marks);
+        text.stop_token_ids = vec![crate::testing::END];
+        text.set_chat(Some(ChatTemplate::new(&template, &[]).unwrap()));
         text.config.vocab_size = 258 + self.marks.len();
+        served.format.checked.take();
         served
     }
 }
@@ -313,7 +315,7 @@ fn an_exported_template_asks_as_a_run_does() {
         json!({"role": "user", "content": "And x?"}),
     ];
     let text = &mut served.format.text;
-    text.chat = Some(ChatTemplate::new(own, &[]).unwrap());
+    text.set_chat(Some(ChatTemplate::new(own, &[]).unwrap()));
     let with_tools = |template: &ChatTemplate| {
         template_with_tools(template, &text.tokenizer, ToolDescription::Schemas)
     };
@@ -468,8 +470,10 @@ fn a_call_that_is_forced_is_written_as_each_family_writes_it() {
                 let text = tina_chat::KeptMarkers::ALL
                     .decode(&tokens, &served.format.text.tokenizer)
                     .unwrap();
+                // These templates leave it to the model to write its role.
+                let text = text.strip_prefix("assistant: ").unwrap_or(&text);
                 let (before, calls) =
-                    calls(&text, &tools).unwrap_or_else(|| panic!("{}: {text}", family.name));
+                    calls(text, &tools).unwrap_or_else(|| panic!("{}: {text}", family.name));
                 assert_eq!((before, calls.len()), (0, 1), "{}: {text}", family.name);
                 let arguments: Value = serde_json::from_str(&calls[0].arguments).unwrap();
                 assert!(

@@ -150,12 +150,14 @@ impl BlockWriter {
         tokenizer: &Tokenizer,
     ) -> Result<Self, ApiError> {
         let prompt = plan.prompts.first().map_or(&[][..], Vec::as_slice);
-        let splitter = if plan.has_grammar() {
-            // The reasoning before a structured output arrives as a delta of its own.
+        let reply_format = tokenizer.reply_format();
+        let splitter = if plan.separates_reasoning(reply_format) {
+            // The reasoning arrives in deltas of its own.
             ReasoningStream::answer_only()
         } else {
             let prompt_end = tina_grammar::prompt_end(prompt, tokenizer)?;
-            ReasoningStream::new(ReplyStart::after(&prompt_end, plan.reasoning))
+            let start = ReplyStart::after(&prompt_end, reply_format, plan.reasoning);
+            ReasoningStream::new(start, reply_format)
         };
         Ok(Self {
             format,

@@ -59,7 +59,9 @@ impl ContentBlocks {
             Delta::Begin => {}
             Delta::Reasoning(thought) => {
                 self.think(&thought);
-                self.close_thought(USUAL_CLOSE);
+                if let Some(ContentBlock::Thought { close, .. }) = self.all.last_mut() {
+                    USUAL_CLOSE.clone_into(close);
+                }
             }
             Delta::Text { text, logprobs } => {
                 for piece in self.splitter.push(&text) {

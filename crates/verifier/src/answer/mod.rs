@@ -35,7 +35,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use tina_reply::{ParsedReply, ReasoningMode, tags::reasoning_tag};
+use tina_reply::{ParsedReply, tags::reasoning_tag};
 
 use crate::math::{
     Difference, UnscoredReason, Verification, VerifyOutcome,
@@ -175,11 +175,7 @@ impl ReferenceAnswer {
     /// Like [`Self::verify_reply`], for a completion whose reasoning is optional.
     pub fn verify(&self, completion: &str, question: Option<&str>) -> Verification {
         let prompt = question.unwrap_or_default();
-        self.verify_reply(&ParsedReply::new(
-            completion,
-            prompt,
-            ReasoningMode::Optional,
-        ))
+        self.verify_reply(&ParsedReply::without_template(completion, prompt))
     }
 
     /// Verifies a reply. Neither its reasoning nor text that is merely copied from its prompt counts

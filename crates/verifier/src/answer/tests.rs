@@ -109,7 +109,7 @@ fn no_verifier_takes_an_answer_from_reasoning() {
             expected.is_correct(),
             "{completion}"
         );
-        let reply = ParsedReply::new(completion, prompt, ReasoningMode::Optional);
+        let reply = ParsedReply::without_template(completion, prompt);
         let boxed = reference.verify_boxed(&reply);
         assert_eq!(&boxed.outcome, expected, "{completion}");
         let numeric = reference.verify_last_number(&reply);

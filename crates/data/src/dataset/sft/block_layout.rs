@@ -10,8 +10,8 @@ const REASONING: &str = "@reasoning@";
 
 /// A model's think tags, and the text around them.
 #[derive(Debug)]
-pub(super) struct BlockLayout {
-    pub(super) tags: ThinkTags,
+pub(super) struct BlockLayout<'a> {
+    pub(super) tags: ThinkTags<'a>,
     /// The text between the generation prompt and the opening tag.
     pub(super) header: String,
     pub(super) after_open: String,
@@ -19,9 +19,9 @@ pub(super) struct BlockLayout {
     pub(super) after_close: String,
 }
 
-impl BlockLayout {
+impl<'a> BlockLayout<'a> {
     /// `before_answer` is what the chat template writes before a reply that has no reasoning.
-    pub(super) fn new(model: &TextModel, tags: ThinkTags, before_answer: &str) -> Self {
+    pub(super) fn new(model: &TextModel, tags: ThinkTags<'a>, before_answer: &str) -> Self {
         let chat = model.chat.as_ref();
         // The reasoning takes the place of the template's empty block.
         let header = before_answer.split(tags.open).next().unwrap_or_default();
@@ -41,7 +41,7 @@ impl BlockLayout {
     }
 
     /// Returns `None` if the template doesn't render a message's reasoning.
-    fn from_template(template: &ChatTemplate, tags: ThinkTags, header: &str) -> Option<Self> {
+    fn from_template(template: &ChatTemplate, tags: ThinkTags<'a>, header: &str) -> Option<Self> {
         let reply = ChatMessage {
             reasoning: Some(REASONING.to_owned()),
             ..ChatMessage::assistant(ANSWER)

@@ -360,7 +360,7 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
         let prompt = format!("user\n{}\nassistant\n", example.prompt);
         let verification = tina_reward::Verifier::General.verify(
             &example.answer,
-            &tina_reply::ParsedReply::new(text, &prompt, Default::default()),
+            &tina_reply::ParsedReply::without_template(text, &prompt),
         );
         verification.outcome.is_correct()
     };

@@ -4,10 +4,10 @@
 use serde_json::Map;
 use tina_chat::Renderer;
 use tina_model_files::{ChatMessage, ChatTemplate, ChatToolCall, Result, TextModel};
-use tina_reply::{ParsedReply, ReasoningMode, ReplyStart, ThinkBlock, ThinkTags};
+use tina_reply::{ParsedReply, ReasoningMode, ReplyFormat, ReplyStart, ThinkBlock, ThinkTags};
 use tina_reward::calls::ExpectedCall;
 
-use super::{ANSWER, block_layout::BlockLayout};
+use super::{ANSWER, block_layout::BlockLayout, own_delimiters};
 use crate::prompts::render::own_tags;
 
 /// Converts a reference answer, which is text or tool calls as JSON, to an assistant's message.
@@ -22,21 +22,29 @@ pub fn reference_message(answer: &str, model: &TextModel) -> ChatMessage {
             arguments,
         });
     }
+    if !calls.is_empty() && has_own_call_delimiters(model) {
+        return ChatMessage::from_tool_calls(calls);
+    }
     let written = write_calls(model, &calls);
     ChatMessage::assistant(written.as_deref().unwrap_or(answer))
 }
 
-/// How a model writes its replies.
+fn has_own_call_delimiters(model: &TextModel) -> bool {
+    let format = model.tokenizer.reply_format();
+    format.has_own_delimiters() && format.calls().is_some()
+}
+
+/// Writes replies in the model's format.
 #[derive(Debug)]
-pub struct ReplyFormat<'a> {
+pub struct ReplyWriter<'a> {
     model: &'a TextModel,
     mode: ReasoningMode,
     delimiters: ResponseDelimiters,
-    layout: BlockLayout,
+    layout: BlockLayout<'a>,
     is_reasoning_model: bool,
 }
 
-impl<'a> ReplyFormat<'a> {
+impl<'a> ReplyWriter<'a> {
     pub fn new(model: &'a TextModel, mode: ReasoningMode) -> Self {
         let chat = model.chat.as_ref();
         let tags = own_tags(model);
@@ -59,6 +67,11 @@ impl<'a> ReplyFormat<'a> {
     /// Tokenizes a reply to `prompt`, including the end-of-turn token. Together they have one think
     /// block at most, so the reply loses its reasoning if the prompt has turned thinking off.
     pub fn target_tokens(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>> {
+        let is_written_by_template = !reply.has_tool_calls() || has_own_call_delimiters(self.model);
+        if self.format().has_own_delimiters() && is_written_by_template {
+            return own_delimiters::target_tokens(self.model, prompt, self.start(prompt), reply);
+        }
+
         let mut text = self.write(prompt, reply);
         if let Some(calls) = write_calls(self.model, &reply.tool_calls) {
             if !reply.text().is_empty() && !text.ends_with('\n') {
@@ -78,10 +91,18 @@ impl<'a> ReplyFormat<'a> {
     /// Like [`Self::target_tokens`], but reasoning that the model itself wrote isn't repaired, so that
     /// a rating applies to what was rated.
     pub fn sampled_tokens(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>> {
-        if ParsedReply::new(reply.text(), prompt, self.mode).has_reasoning() {
+        if ParsedReply::new(reply.text(), prompt, self.format(), self.mode).has_reasoning() {
             return self.encode_turn(reply.text());
         }
         self.target_tokens(prompt, reply)
+    }
+
+    fn format(&self) -> &'a ReplyFormat {
+        self.model.tokenizer.reply_format()
+    }
+
+    fn start(&self, prompt: &str) -> ReplyStart<'a> {
+        ReplyStart::after(prompt, self.format(), self.mode)
     }
 
     fn encode_turn(&self, text: &str) -> Result<Vec<u32>> {
@@ -94,7 +115,7 @@ impl<'a> ReplyFormat<'a> {
     }
 
     fn write(&self, prompt: &str, reply: &ChatMessage) -> String {
-        let start = ReplyStart::after(prompt, self.mode);
+        let start = self.start(prompt);
         // For a model that knows nothing of reasoning, tags in the text are only text.
         if !self.is_reasoning_model && start == ReplyStart::Undecided && reply.reasoning.is_none() {
             return self.without_reasoning(start, reply.text());
@@ -126,7 +147,7 @@ impl<'a> ReplyFormat<'a> {
         self.with_reasoning(prompt, start, block)
     }
 
-    fn with_reasoning(&self, prompt: &str, start: ReplyStart, block: ThinkBlock<'_>) -> String {
+    fn with_reasoning(&self, prompt: &str, start: ReplyStart<'_>, block: ThinkBlock<'_>) -> String {
         let mut tags = self.layout.tags;
         let mut text = match start {
             ReplyStart::Closed => {
@@ -154,9 +175,9 @@ impl<'a> ReplyFormat<'a> {
     }
 
     /// An answer inside an open block would count as unfinished reasoning, so the block is closed.
-    fn without_reasoning(&self, start: ReplyStart, answer: &str) -> String {
+    fn without_reasoning(&self, start: ReplyStart<'_>, answer: &str) -> String {
         let before = &self.delimiters.before;
-        let is_closed_by_template = ReplyStart::after(before, self.mode) == ReplyStart::Closed;
+        let is_closed_by_template = self.start(before) == ReplyStart::Closed;
         match start {
             ReplyStart::Closed if is_closed_by_template => answer.to_owned(),
             ReplyStart::Opened(tags) if !is_closed_by_template => {
