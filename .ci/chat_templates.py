@@ -1,7 +1,8 @@
 """Compares Tina's prompts with those of `apply_chat_template`: chat_templates.py TINA [FOLDER...]
 
 Each `*.jinja` file of the folders becomes a model's chat template. The default folder is that of the installed TRL.
-Wherever transformers renders a conversation, `tina tokenize` must give the same tokens. Needs transformers.
+Wherever transformers renders a conversation, `tina tokenize` must give the same tokens. `tina data` must also
+find that the template's replies can be read back. Needs transformers.
 """
 
 import json
@@ -29,10 +30,16 @@ CONFIG = {
     "intermediate_size": 16,
     "num_hidden_layers": 1,
     "num_attention_heads": 2,
-    "max_position_embeddings": 256,
+    "max_position_embeddings": 8192,
     "rms_norm_eps": 1e-5,
     "eos_token_id": 256,
 }
+RUN = """
+run.name = "replies"
+model.source = "."
+data = {source = "rows.jsonl", held_out = 0}
+reward = [{kind = "accuracy"}]
+"""
 SPECIAL_TOKENS = {"eos_token": "<|eos|>", "bos_token": "<|bos|>", "mask_token": "<|mask|>", "image_token": "<|image|>"}
 
 
@@ -173,8 +180,24 @@ def compare(tina: str, model: Path, label: str) -> Counter[str]:
     return counts
 
 
+def check_replies(tina: str, model: Path, label: str) -> Counter[str]:
+    """Prints the template's replies if Tina can't read them, and counts the outcome."""
+    (model / "rows.jsonl").write_text(json.dumps({"question": "Why?", "answer": "4"}) + "\n")
+    (model / "run.toml").write_text(RUN)
+    ended = subprocess.run([tina, "data", "run.toml", "--json"], cwd=model, capture_output=True, text=True, check=False)
+    if ended.returncode != 0:
+        # Some templates accept only content parts, or other kinds of conversations.
+        return Counter(["without a prompt"])
+
+    replies = json.loads(ended.stdout)["replies"]
+    if "can't" in replies or "only simple" in replies:
+        print(f"{label}: {replies}")
+        return Counter(["unreadable"])
+    return Counter(["with readable calls" if "calls are read" in replies else "without calls"])
+
+
 def main() -> None:
-    tina = sys.argv[1]
+    tina = os.path.abspath(sys.argv[1])
     folders = sys.argv[2:] or [str(distribution("trl").locate_file("trl/chat_templates"))]
     files = [file for folder in folders for file in sorted(Path(folder).glob("*.jinja"))]
     # Templates print the local date in transformers, and that of UTC in Tina.
@@ -190,13 +213,14 @@ def main() -> None:
             default.write_bytes(file.read_bytes())
             tool_use.unlink(missing_ok=True)
             counts += compare(tina, model, file.name)
+            counts += check_replies(tina, model, file.name)
 
             default.write_text(other.read_text(encoding="utf-8"), encoding="utf-8", newline="\r\n")
             tool_use.write_text(file.read_text(encoding="utf-8"), encoding="utf-8", newline="\r\n")
             counts += compare(tina, model, f"{other.name} with {file.name} as tool_use, in CR LF")
 
     print(f"{len(files)} templates:", ", ".join(f"{count} {outcome}" for outcome, count in counts.items()))
-    if counts["different"] or not counts["equal"]:
+    if counts["different"] or counts["unreadable"] or not counts["equal"] or not counts["with readable calls"]:
         sys.exit(1)
 
 

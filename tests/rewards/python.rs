@@ -380,3 +380,28 @@ def compute_score(solution_str):
     let output = run(&[("r.py", code)], "", &input);
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
 }
+
+#[test]
+fn unrelated_code_does_not_change_how_a_function_is_called() {
+    let code = r#"
+from library import length
+
+def question(row):
+    return row["messages"][1]["content"]
+
+def compute_score(solution_str, final_answer=False):
+    return float(final_answer is False)
+"#;
+    let library = r#"
+def text_of(completion):
+    return completion[0]["content"]
+
+def length(completions, **kwargs):
+    return [len(text) for text in completions]
+"#;
+    let files = [("r.py", code), ("library.py", library)];
+    let input = completions(&["abc"]);
+    let output = run(&files, "function = 'length'", &input);
+    assert_eq!(scores(&output), json!([3.0]));
+    assert_eq!(scores(&run(&files, "", &input)), json!([1.0]));
+}

@@ -70,7 +70,7 @@ fn starts_with_reasoning(config: &RunConfig, model: &TextModel, prompt: &str) ->
     match ReplyStart::after(prompt, format, config.reasoning_mode()) {
         ReplyStart::Opened(_) | ReplyStart::Required => true,
         ReplyStart::Closed => false,
-        ReplyStart::Undecided => format.think_tags().is_some(),
+        ReplyStart::Undecided => model.chat.is_some() && format.think_tags().is_some(),
     }
 }
 

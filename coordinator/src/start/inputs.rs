@@ -217,7 +217,7 @@ impl Inputs {
             .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
         // A run that has begun goes on, with a warning.
         if earlier.dataset_digest.is_none() {
-            tina_data::require_readable_replies(&config, &text, &data)?;
+            tina_data::require_readable_replies(&config, &text, &base_model, &data)?;
         }
         let data = data.with_suites(&config, &base_model)?;
         let own_template = base_model.chat.as_ref();

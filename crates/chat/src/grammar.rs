@@ -1,9 +1,11 @@
 //! Grammars for constrained decoding of tool calls, so that the arguments match the tool's JSON
 //! schema.
 
+use std::cell::Cell;
+
 use serde_json::{Value, json};
 use tina_grammar::{Delimiter, Grammar, GrammarError};
-use tina_model_files::{ModelError, Tokenizer};
+use tina_model_files::{ModelError, TemplateDialect, TextModel, Tokenizer};
 use tina_reply::calls::CallLayout;
 
 use self::arguments::ArgumentsGrammar;
@@ -27,47 +29,67 @@ pub enum ToolCallGrammarError {
 #[derive(Clone, Copy)]
 pub struct ToolCallGrammar<'a> {
     tokenizer: &'a Tokenizer,
+    /// Earlier releases made all models write arguments as JSON, which their runs go on doing.
+    needs_json: bool,
 }
 
-/// A call to one function.
+/// A call to one function, in one layout.
 struct Call {
     layout: CallLayout,
     arguments: Vec<Grammar>,
 }
 
 impl<'a> ToolCallGrammar<'a> {
-    pub fn new(tokenizer: &'a Tokenizer) -> Self {
-        Self { tokenizer }
+    pub fn new(model: &'a TextModel) -> Self {
+        Self {
+            tokenizer: &model.tokenizer,
+            needs_json: model.dialect == TemplateDialect::Legacy,
+        }
     }
 
     /// Returns a grammar that matches exactly one call to one of the `tools`.
     pub fn calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
-        self.any_call(&self.calls_to(tools)?, "")
+        self.any_call(self.calls_to(tools)?.iter(), "")
     }
 
     /// Returns a grammar that allows free text, but requires every tool call in the text to match
     /// one of the `tools`.
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let calls = self.calls_to(tools)?;
-        let opening = calls.first().map_or("", |call| &call.layout.opening);
-        let after_opening = self.any_call(&calls, opening)?;
+        let mut openings: Vec<&str> = calls.iter().map(|call| &*call.layout.opening).collect();
+        openings.sort_unstable();
+        openings.dedup();
         // A call that begins with its function's name can't be told from text any earlier.
-        if opening.is_empty() {
-            return Ok(Grammar::any_of(&[after_opening, Grammar::any_text()]));
+        if openings.contains(&"") {
+            let call = self.any_call(calls.iter(), "")?;
+            return Ok(Grammar::any_of(&[call, Grammar::any_text()]));
         }
 
-        let text_and_opening = match self.tokenizer.encode(opening)?[..] {
+        let mut alternatives = Vec::new();
+        for opening in openings {
+            let own = calls.iter().filter(|call| call.layout.opening == opening);
+            let parts = [self.text_up_to(opening)?, self.any_call(own, opening)?];
+            alternatives.push(Grammar::sequence(&parts));
+        }
+        let calls = Grammar::any_of(&alternatives).repeated();
+        Ok(Grammar::sequence(&[calls, Grammar::any_text()]))
+    }
+
+    fn text_up_to(&self, opening: &str) -> Result<Grammar, ModelError> {
+        Ok(match self.tokenizer.encode(opening)?[..] {
             [token] if self.tokenizer.special(opening).is_some() => {
                 Grammar::text_up_to(opening, Some(token))
             }
             _ => Delimiter::new(opening, self.tokenizer)?.after_any_text(),
-        };
-        let call = Grammar::sequence(&[text_and_opening, after_opening]);
-        Ok(Grammar::sequence(&[call.repeated(), Grammar::any_text()]))
+        })
     }
 
     /// Matches one of the calls, without the text `skipped` with which they all begin.
-    fn any_call(&self, calls: &[Call], skipped: &str) -> Result<Grammar, ToolCallGrammarError> {
+    fn any_call<'c>(
+        &self,
+        calls: impl Iterator<Item = &'c Call>,
+        skipped: &str,
+    ) -> Result<Grammar, ToolCallGrammarError> {
         let mut grammars = Vec::new();
         for Call { layout, arguments } in calls {
             let before = layout.before.strip_prefix(skipped);
@@ -82,32 +104,37 @@ impl<'a> ToolCallGrammar<'a> {
 
     fn calls_to(&self, tools: &[&Value]) -> Result<Vec<Call>, ToolCallGrammarError> {
         let functions = tools.iter().map(|tool| &tool["function"]);
-        let delimited: Option<Vec<Call>> = functions
+        let delimited: Option<Vec<Vec<Call>>> = functions
             .clone()
-            .map(|function| self.delimited_call(function))
+            .map(|function| self.delimited_calls(function))
             .collect();
-        match delimited {
-            Some(calls) => Ok(calls),
-            None => functions.map(|function| self.json_call(function)).collect(),
-        }
+        let calls = match delimited {
+            Some(calls) => calls,
+            None => functions
+                .map(|function| self.json_calls(function))
+                .collect::<Result<_, _>>()?,
+        };
+        Ok(calls.into_iter().flatten().collect())
     }
 
     /// Returns `None` unless the template writes arguments one by one, and the schema allows that.
-    fn delimited_call(&self, function: &Value) -> Option<Call> {
+    fn delimited_calls(&self, function: &Value) -> Option<Vec<Call>> {
+        if self.needs_json {
+            return None;
+        }
         let format = self.tokenizer.reply_format().calls()?;
         let arguments = ArgumentsGrammar {
             format: format.delimited_arguments()?,
             tokenizer: self.tokenizer,
             schema: &parameters(function),
             is_strict: function["strict"] == true,
+            expansions: Cell::new(0),
         };
-        Some(Call {
-            layout: format.layout(name(function), CALL_ID),
-            arguments: arguments.parts()?,
-        })
+        let layouts = format.layouts(name(function), CALL_ID);
+        Some(in_layouts(layouts, &arguments.parts()?))
     }
 
-    fn json_call(&self, function: &Value) -> Result<Call, ToolCallGrammarError> {
+    fn json_calls(&self, function: &Value) -> Result<Vec<Call>, ToolCallGrammarError> {
         let name = name(function);
         let is_strict = function["strict"] == true;
         let arguments = Grammar::schema_as(&parameters(function), is_strict).map_err(|error| {
@@ -117,17 +144,22 @@ impl<'a> ToolCallGrammar<'a> {
             }
         })?;
 
-        let layout = match self.tokenizer.reply_format().calls() {
-            Some(format) if format.delimited_arguments().is_none() => format.layout(name, CALL_ID),
+        let layouts = match self.tokenizer.reply_format().calls() {
+            Some(format) if format.delimited_arguments().is_none() => format.layouts(name, CALL_ID),
             // Tina's parser accepts the Hermes format from any model, and most models know it.
-            Some(_) => tool_text::hermes_layout(name),
-            None => tool_text::json_layout(name, self.tokenizer),
+            Some(_) => vec![tool_text::hermes_layout(name)],
+            None => vec![tool_text::json_layout(name, self.tokenizer)],
         };
-        Ok(Call {
-            layout,
-            arguments: vec![arguments],
-        })
+        Ok(in_layouts(layouts, &[arguments]))
     }
+}
+
+fn in_layouts(layouts: Vec<CallLayout>, arguments: &[Grammar]) -> Vec<Call> {
+    let call = |layout| Call {
+        layout,
+        arguments: arguments.to_vec(),
+    };
+    layouts.into_iter().map(call).collect()
 }
 
 fn name(function: &Value) -> &str {

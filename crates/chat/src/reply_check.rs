@@ -13,7 +13,8 @@ use tina_reply::{
 use crate::KeptMarkers;
 
 const REASONING: &str = "Eleven? No, twelve.";
-const ANSWER: &str = "Twelve apples";
+/// A template that escapes quotes or markup in an answer would fail to get it back.
+const ANSWER: &str = "Twelve \"red\" apples < 13";
 const REMEDY: &str = "Set data.chat_template to a template in a common format, such as Qwen3's, and teach that format with SFT";
 
 /// The result of checking one part of the replies.

@@ -15,6 +15,7 @@ use tina_base::RoundId;
 use tina_config::{RunConfig, differing_settings, documented_key};
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
+use tina_reply::ReplyFormat;
 use tina_results::{
     advice::{bottleneck::bottleneck, notes::LOOK_BACK},
     answers::{labels_text, sources_text},
@@ -25,6 +26,7 @@ use tina_results::{
     task_metrics,
     unscored::{blank_eval, blank_step, is_unscored_eval},
 };
+use tina_run::open::Origin;
 use tina_run::{
     EndReason, RunLifecycle,
     attempt::{end_reason, journal_age},
@@ -98,6 +100,16 @@ pub(crate) struct OpenRun {
     /// The run's config, or `None` if its file is gone or comes from another version of this
     /// program.
     pub(crate) config: Option<RunConfig>,
+}
+
+impl OpenRun {
+    /// A damaged record of the run's inputs mustn't hide its completions, so that gives the default.
+    pub(crate) fn reply_format(&self) -> ReplyFormat {
+        let origin = Origin::read(&self.reader).ok().flatten();
+        origin
+            .map(|origin| origin.reply_format())
+            .unwrap_or_default()
+    }
 }
 
 impl Runs {
@@ -347,7 +359,8 @@ impl Runs {
         }
         let path = run.folder.join(TOKENIZER_FILE);
         let json = fs::read(&path).map_err(|source| DashboardError::File { path, source })?;
-        let tokenizer = Tokenizer::from_json(&json)?;
+        let mut tokenizer = Tokenizer::from_json(&json)?;
+        tokenizer.set_reply_format(run.reply_format());
         *kept = Some((run_id, tokenizer.clone()));
         Ok(tokenizer)
     }

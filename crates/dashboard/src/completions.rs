@@ -11,7 +11,6 @@ use tina_proto::v1::VersionSpan;
 use tina_reply::ParsedReply;
 use tina_results::{Completion, RewardValue, suites::benchmark_score};
 use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
-use tina_run::open::Origin;
 
 use crate::{
     DashboardError,
@@ -95,11 +94,7 @@ pub(crate) fn batch(
         .as_ref()
         .map(|config| config.reasoning_mode())
         .unwrap_or_default();
-    // A damaged record of the run's inputs mustn't hide its completions.
-    let origin = Origin::read(&run.reader).ok().flatten();
-    let format = origin
-        .map(|origin| origin.reply_format())
-        .unwrap_or_default();
+    let format = run.reply_format();
     let scored = run.reader.completions_of(round, numbers)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
     let tokenizer = has_episodes.then(tokenizer).transpose()?;

@@ -299,6 +299,10 @@ impl TextModel {
     pub fn set_chat(&mut self, chat: Option<ChatTemplate>) {
         let format = match &chat {
             Some(chat) => crate::reply_format::derive(chat, &self.tokenizer, &self.stop_token_ids),
+            // A prompt that was rendered elsewhere still makes the model write its own delimiters.
+            None if self.tokenizer.reply_format().has_own_delimiters() => {
+                self.tokenizer.reply_format().clone()
+            }
             None => ReplyFormat::default(),
         };
         for token in format.end_tokens() {

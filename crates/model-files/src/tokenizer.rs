@@ -75,7 +75,7 @@ impl Tokenizer {
         &self.reply_format
     }
 
-    pub(crate) fn set_reply_format(&mut self, format: ReplyFormat) {
+    pub fn set_reply_format(&mut self, format: ReplyFormat) {
         self.reply_format = Arc::new(format);
     }
 

@@ -150,17 +150,31 @@ pub struct ToolCalls {
     pub calls: Vec<ParsedToolCall>,
 }
 
-/// Parses the tool calls in a span of a completion, in the model's own format or else in a common one.
+/// Parses the tool calls in a span of a completion, in the model's own format or in a common one.
 pub(crate) fn parse_in(
     format: &ReplyFormat,
     completion: &str,
     span: Range<usize>,
     tools: &[Value],
 ) -> Option<ToolCalls> {
-    let text = &completion[span.clone()];
-    let Some((start, calls)) = format.calls().and_then(|own| own.parse(text, tools)) else {
+    let Some(own) = format.calls() else {
         return parse(completion, span, tools);
     };
+    let in_own = parse_own(own, completion, span.clone(), tools);
+    if own.is_common {
+        parse(completion, span, tools).or(in_own)
+    } else {
+        in_own.or_else(|| parse(completion, span, tools))
+    }
+}
+
+fn parse_own(
+    own: &CallFormat,
+    completion: &str,
+    span: Range<usize>,
+    tools: &[Value],
+) -> Option<ToolCalls> {
+    let (start, calls) = own.parse(&completion[span.clone()], tools)?;
     Some(ToolCalls {
         text_len: completion[..span.start + start].trim_end().len(),
         calls,

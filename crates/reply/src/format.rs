@@ -150,7 +150,7 @@ impl ReplyFormat {
     }
 
     /// Removes the delimiters from an answer. It may have been truncated inside either of them.
-    pub(crate) fn unwrap_answer<'a>(&self, text: &'a str) -> &'a str {
+    pub fn unwrap_answer<'a>(&self, text: &'a str) -> &'a str {
         let (open, close) = (self.answer.open.trim(), self.answer.close.trim());
         let mut answer = text;
         if !open.is_empty() {

@@ -1,6 +1,6 @@
 //! Decides from the end of a prompt whether its completion starts inside the reasoning.
 
-use crate::{ReplyFormat, ThinkTags, tags::Tag};
+use crate::{ReplyFormat, ThinkTags, format::atoms, tags::Tag};
 
 /// Whether a model may answer without reasoning first (`data.require_reasoning`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl<'a> ReplyStart<'a> {
     pub fn after(prompt: &str, format: &'a ReplyFormat, mode: ReasoningMode) -> Self {
         let prompt = prompt.trim_end();
         if let Some(tags) = format.own_think_tags()
-            && prompt.ends_with(tags.open)
+            && leaves_open(prompt, tags)
         {
             return Self::Opened(tags);
         }
@@ -59,6 +59,17 @@ impl<'a> ReplyStart<'a> {
             ReasoningMode::Required => Self::Required,
         }
     }
+}
+
+/// Returns whether a prompt ends with the opening tag, or with the first words of a thought after it.
+fn leaves_open(prompt: &str, tags: ThinkTags<'_>) -> bool {
+    let Some((_, words)) = prompt.rsplit_once(tags.open) else {
+        return false;
+    };
+    // A tag that is plain words may just as well occur in an instruction.
+    let may_have_words = atoms::markers(tags.open).next().is_some();
+    let is_thought = !words.contains(tags.close) && atoms::markers(words).next().is_none();
+    words.is_empty() || may_have_words && is_thought
 }
 
 /// Returns whether a prompt ends where the format's own delimiters have the answer begin.

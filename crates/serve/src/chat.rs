@@ -2,6 +2,7 @@
 //! completion themselves, such as the environments of a training run.
 
 use serde_json::{Map, Value};
+use tina_model::TemplateDialect;
 use tina_model::{PositionLogProbs, Tokenizer};
 use tina_net::http::now;
 use tina_proto::v1::{Completion, SamplingParams};
@@ -44,10 +45,23 @@ fn check_for_environment(fields: Fields<'_>, format: &ChatFormat) -> Result<(), 
         return Err(ApiError::field("n", problem));
     }
     if fields.get::<u32>("top_logprobs")? > Some(0) {
-        let problem = "must be 0 in an environment, which has only the sampled tokens' log-probs";
-        return Err(ApiError::field("top_logprobs", problem));
+        crate::warn_once(
+            "top_logprobs stays empty in an environment, which has only the sampled tokens' log-probs",
+        );
     }
     Ok(())
+}
+
+/// Removes the fields that earlier releases didn't give to the chat template, so that their runs keep
+/// their prompts.
+fn as_in_earlier_releases(body: &Map<String, Value>) -> Map<String, Value> {
+    let mut body = body.clone();
+    body.retain(|name, value| match name.as_str() {
+        "documents" | "enable_thinking" => false,
+        "reasoning_effort" => value == "none",
+        _ => true,
+    });
+    body
 }
 
 /// A validated request to `/v1/chat/completions`.
@@ -77,7 +91,12 @@ impl ChatRequest {
     ) -> Result<Self, ApiError> {
         let fields = Fields(body);
         check_for_environment(fields, format)?;
-        let plan = request::chat_with(body, format, None, encode)?;
+        let plan = match format.text.dialect {
+            TemplateDialect::Transformers => request::chat_with(body, format, None, encode)?,
+            TemplateDialect::Legacy => {
+                request::chat_with(&as_in_earlier_releases(body), format, None, encode)?
+            }
+        };
         let model = fields.get("model")?.unwrap_or_default();
         let writer = Box::new(CompletionWriter);
         Ok(Self {

@@ -130,7 +130,7 @@ pub(crate) fn for_chat(
     }
     let all: Vec<&Value> = offered.iter().collect();
     let grammar = || {
-        let calls = ToolCallGrammar::new(&format.text.tokenizer);
+        let calls = ToolCallGrammar::new(&format.text);
         Ok(match (forced, answer) {
             (Some(tools), _) => calls.calls(&tools)?,
             (None, Some(answer)) => Grammar::any_of(&[answer, calls.calls(&all)?]),

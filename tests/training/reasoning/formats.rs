@@ -117,6 +117,26 @@ fn a_run_is_refused_only_if_it_needs_what_cant_be_read() {
     );
 }
 
+#[test]
+fn a_constraint_is_refused_if_the_workers_would_expect_other_delimiters() {
+    let bench = Bench::new();
+    let more = "data.chat_template = 'plain.jinja'\nsampling.choices = ['12']";
+    write_run(&bench, &[problem()], &[ACCURACY, more].join("\n"));
+    write(&bench, ENDS_EACH_PART, &["12", END]);
+    let plain = "{% for m in messages %}<|im_start|>{{ m.content }}<|im_end|>{% endfor %}";
+    fs::write(bench.path("plain.jinja"), plain).unwrap();
+
+    let ended = bench.up("run", &[]).finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(
+        ended
+            .stderr
+            .contains("delimits reasoning or answers differently"),
+        "{}",
+        ended.stderr
+    );
+}
+
 const AGENT: &str = r#"
 import json, sys
 from urllib.request import Request, urlopen

@@ -1,5 +1,7 @@
 //! Builds the grammar of arguments that a chat template writes one by one, as in `key="value"`.
 
+use std::cell::Cell;
+
 use serde_json::{Map, Value};
 use tina_grammar::{Delimiter, Grammar};
 use tina_model_files::Tokenizer;
@@ -14,8 +16,9 @@ const ANNOTATIONS: [&str; 6] = [
     "$schema",
     "$defs",
 ];
-/// A `$ref` may lead back to itself.
-const MAX_DEPTH: usize = 8;
+/// The most values and alternatives that one function may have. The grammar grows with the square of
+/// the optional arguments, and a `$ref` may lead back to itself.
+const MAX_EXPANSIONS: usize = 64;
 
 pub(super) struct ArgumentsGrammar<'a> {
     pub(super) format: &'a DelimitedArguments,
@@ -23,6 +26,7 @@ pub(super) struct ArgumentsGrammar<'a> {
     /// The schema of the function's parameters, with the required ones first.
     pub(super) schema: &'a Value,
     pub(super) is_strict: bool,
+    pub(super) expansions: Cell<usize>,
 }
 
 impl ArgumentsGrammar<'_> {
@@ -46,7 +50,7 @@ impl ArgumentsGrammar<'_> {
         let mut leading: Vec<Grammar> = Vec::new();
         let mut may_be_empty = true;
         for (key, schema) in self.schema["properties"].as_object()?.iter().rev() {
-            let argument = self.argument(key, schema, MAX_DEPTH)?;
+            let argument = self.argument(key, schema)?;
             let is_required = required.is_some_and(|all| all.iter().any(|name| name == key));
             let first = Grammar::sequence(&[std::slice::from_ref(&argument), &following].concat());
             let later = Grammar::sequence(&[&separator[..], &[argument]].concat());
@@ -68,10 +72,14 @@ impl ArgumentsGrammar<'_> {
     }
 
     /// Matches one argument with its delimiters, which may depend on the type of its value.
-    fn argument(&self, key: &str, schema: &Value, depth: usize) -> Option<Grammar> {
-        let depth = depth.checked_sub(1)?;
+    fn argument(&self, key: &str, schema: &Value) -> Option<Grammar> {
+        self.expansions.set(self.expansions.get() + 1);
+        if self.expansions.get() > MAX_EXPANSIONS {
+            return None;
+        }
+
         if let Some(choices) = self.alternatives(schema) {
-            let choices = choices.iter().map(|one| self.argument(key, one, depth));
+            let choices = choices.iter().map(|one| self.argument(key, one));
             return Some(Grammar::any_of(&choices.collect::<Option<Vec<_>>>()?));
         }
 

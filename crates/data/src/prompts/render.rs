@@ -233,7 +233,7 @@ impl<'a> PromptRenderer<'a> {
         let functions = chat.tools.functions();
         let renderer = Renderer::new(template, &self.model.tokenizer, functions, Map::new());
         let grammar = if self.tool_schemas && !functions.is_empty() {
-            let grammar = ToolCallGrammar::new(&self.model.tokenizer);
+            let grammar = ToolCallGrammar::new(self.model);
             Some(grammar.text_or_calls(&functions.iter().collect::<Vec<_>>())?)
         } else {
             None

@@ -23,6 +23,11 @@ pub struct CallFormat {
     /// This is `None` if the template writes only one call in a reply.
     pub(crate) next_head: Option<Pattern>,
     pub(crate) end: Pattern,
+    /// Another head with which a model may begin a reply, although its template never does.
+    pub(crate) reordered_head: Option<Pattern>,
+    /// Whether the reader of common syntaxes knows this format too. It then has precedence, because
+    /// it also knows the mistakes that models make in it.
+    pub(crate) is_common: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -240,13 +245,22 @@ impl CallFormat {
     fn skip_end<'a>(&self, text: &'a str) -> Option<&'a str> {
         match self.end.match_start(text, &mut Captures::default()) {
             Matched::Whole(rest) => Some(rest),
-            Matched::Partly if self.arguments == Arguments::Json && self.tail.is_empty() => {
-                Some("")
-            }
-            // Unless the end has begun, a truncated call may lack arguments, or a part of its name.
-            Matched::Partly if atoms::common_prefix(text, self.end.as_str()) > 0 => Some(""),
+            Matched::Partly if self.is_complete_with(text) => Some(""),
             Matched::Partly | Matched::No => None,
         }
+    }
+
+    /// Returns whether a call is complete although this is all that it has of the end.
+    fn is_complete_with(&self, partial_end: &str) -> bool {
+        let end = atoms::split(self.end.as_str());
+        let brackets = end.take_while(|atom| "}])".contains(atom.as_str()));
+        let mut needed = brackets.count();
+        // Without any delimiter, a truncated call may lack arguments, or a part of its name.
+        if self.arguments != Arguments::Json || !self.tail.is_empty() {
+            needed = needed.max(1);
+        }
+        let matched = atoms::common_prefix(partial_end, self.end.as_str());
+        atoms::split(&partial_end[..matched]).count() >= needed
     }
 
     /// Returns whether the arguments of a call can end before this text.
@@ -319,6 +333,13 @@ impl CallFormat {
         })?;
 
         let written = format.trim(&rest[..end]);
+        // A call whose end is malformed mustn't swallow the next one.
+        let close = format.close.as_str().trim();
+        if !close.is_empty() && written.contains(close) && self.first_head(written, false).is_some()
+        {
+            return None;
+        }
+
         let value = match format.syntax {
             ValueSyntax::Untyped => reader::typed(written, properties.map(|all| &all[key])),
             ValueSyntax::Text | ValueSyntax::Literal => written.into(),

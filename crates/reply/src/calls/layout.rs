@@ -51,12 +51,15 @@ pub struct ArgumentLayout {
 }
 
 impl CallFormat {
-    pub fn layout(&self, name: &str, id: &str) -> CallLayout {
-        let head = &self.heads[0];
+    /// Returns the layouts in which the model writes a call. The first is the template's.
+    pub fn layouts(&self, name: &str, id: &str) -> Vec<CallLayout> {
         // A template that writes only the id has the name in it.
         let id = if self.writes_name() { id } else { name };
         let after = self.tail.fill(name, id) + self.end.as_str();
-        CallLayout::from_head(head.as_str(), head.fill(name, id), after)
+        let heads = self.heads.iter().take(1).chain(&self.reordered_head);
+        heads
+            .map(|head| CallLayout::from_head(head.as_str(), head.fill(name, id), after.clone()))
+            .collect()
     }
 
     /// Returns `None` if the arguments are one JSON object.

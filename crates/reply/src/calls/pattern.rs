@@ -13,7 +13,7 @@ const GAP: &str = "\u{e003}";
 /// No slot is longer than this many characters, which bounds the time that backtracking takes.
 const MAX_SLOT_CHARS: usize = 128;
 
-/// Text that a chat template writes. Whitespace is ignored when it is matched.
+/// Text that a chat template writes. Whitespace between its pieces is ignored when it is matched.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pattern {
     text: String,
@@ -22,9 +22,22 @@ pub(crate) struct Pattern {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Piece {
-    /// Fixed text, without its whitespace.
+    /// A marker, a word or a punctuation mark.
     Text(String),
     Slot(Slot),
+}
+
+impl Piece {
+    fn new(text: &str) -> Self {
+        Self::Slot(match text {
+            NAME => Slot::Name,
+            ID => Slot::Id,
+            KEY => Slot::Key,
+            GAP => Slot::Gap,
+            number if number.bytes().all(|byte| byte.is_ascii_digit()) => Slot::Number,
+            fixed => return Self::Text(fixed.to_owned()),
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,22 +84,17 @@ pub(crate) enum Matched<'a> {
 impl Pattern {
     pub(crate) fn new(text: &str) -> Self {
         let mut pieces = Vec::new();
-        for atom in regex!(r"[A-Za-z][0-9A-Za-z]*|[0-9]+|\S").find_iter(text) {
-            let slot = match atom.as_str() {
-                NAME => Slot::Name,
-                ID => Slot::Id,
-                KEY => Slot::Key,
-                GAP => Slot::Gap,
-                number if number.bytes().all(|byte| byte.is_ascii_digit()) => Slot::Number,
-                fixed => {
-                    match pieces.last_mut() {
-                        Some(Piece::Text(text)) => *text += fixed,
-                        _ => pieces.push(Piece::Text(fixed.to_owned())),
-                    }
-                    continue;
-                }
+        for atom in atoms::split(text) {
+            let atom = atom.as_str();
+            let is_variable = |character: char| {
+                character.is_ascii_digit() || [NAME, ID, KEY, GAP].concat().contains(character)
             };
-            pieces.push(Piece::Slot(slot));
+            if !atom.contains(is_variable) {
+                pieces.push(Piece::Text(atom.to_owned()));
+                continue;
+            }
+            let parts = regex!(r"[A-Za-z][0-9A-Za-z_]*|[0-9]+|\S").find_iter(atom);
+            pieces.extend(parts.map(|part| Piece::new(part.as_str())));
         }
         Self {
             text: text.to_owned(),
@@ -143,16 +151,12 @@ fn match_pieces<'a>(pieces: &[Piece], text: &'a str, captures: &mut Captures<'a>
         None => Matched::Whole(text),
         Some((Piece::Slot(slot), others)) => match_slot(*slot, others, text.trim_start(), captures),
         Some((Piece::Text(fixed), others)) => {
-            let mut rest = text;
-            for expected in fixed.chars() {
-                rest = rest.trim_start();
-                match rest.strip_prefix(expected) {
-                    Some(after) => rest = after,
-                    None if rest.is_empty() => return Matched::Partly,
-                    None => return Matched::No,
-                }
+            let text = text.trim_start();
+            match text.strip_prefix(fixed) {
+                Some(rest) => match_pieces(others, rest, captures),
+                None if fixed.starts_with(text) => Matched::Partly,
+                None => Matched::No,
             }
-            match_pieces(others, rest, captures)
         }
     }
 }

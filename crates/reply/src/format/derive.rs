@@ -100,6 +100,7 @@ impl ReplyFormat {
             if let Some((calls, end_token)) = derive_calls::derive(&calls, &format, vocabulary) {
                 format.calls = Some(calls);
                 format.end_tokens.extend(end_token);
+                format.end_tokens.dedup();
             }
         }
         format

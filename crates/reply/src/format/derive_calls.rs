@@ -9,7 +9,8 @@ use super::{
     derive::{ANSWER, PlainTurn, REASONING},
 };
 use crate::calls::{
-    ArgumentFormat, Arguments, CallFormat, DelimitedArguments, Pattern, ValueSyntax, literal,
+    self, ArgumentFormat, Arguments, CallFormat, DelimitedArguments, ParsedToolCall, Pattern,
+    ValueSyntax, literal,
     pattern::{ID, KEY, NAME},
 };
 
@@ -136,7 +137,7 @@ fn with_reasoning() -> Value {
     json!({"reasoning_content": REASONING, "reasoning": REASONING, "thinking": REASONING})
 }
 
-/// Returns the format of tool calls, and the token that ends them if it isn't the usual end of a turn.
+/// Returns the format of tool calls, and the token that ends them.
 pub(super) fn derive(
     calls: &CallProbe<'_>,
     format: &ReplyFormat,
@@ -166,7 +167,8 @@ pub(super) fn derive(
             heads.push(pattern);
         }
     }
-    heads.extend(with_channel_first(heads.first()?));
+    let (reordered_head, with_any_type) = with_channel_first(heads.first()?).unzip();
+    heads.extend(with_any_type);
 
     let inside = [before, written, between.unwrap_or_default()].concat();
     // Some templates end the turn only once the tool's result follows.
@@ -186,7 +188,10 @@ pub(super) fn derive(
         answered.filter(has_stop).unwrap_or(after)
     };
     let (end, end_token) = split_end(after, &inside, vocabulary);
+    let call = [after_turn_start(calls, format, before), written, tail, end].concat();
     let format = CallFormat {
+        reordered_head,
+        is_common: is_common(&call),
         heads,
         arguments,
         tail: to_pattern(tail),
@@ -194,6 +199,16 @@ pub(super) fn derive(
         end: to_pattern(end),
     };
     format.identifies_function().then_some((format, end_token))
+}
+
+/// Returns whether the reader of common syntaxes takes all of the text for the placeholder call.
+fn is_common(call: &str) -> bool {
+    let found = calls::parse(call, 0..call.len(), &NAMES.map(tool));
+    let expected = ParsedToolCall {
+        name: NAMES[0].to_owned(),
+        arguments: two_strings().to_string(),
+    };
+    found.is_some_and(|found| found.text_len == 0 && found.calls == [expected])
 }
 
 /// Returns the texts that may precede the first call's arguments: at the start of a reply, after
@@ -256,26 +271,34 @@ fn after_turn_start<'a>(calls: &CallProbe<'_>, format: &ReplyFormat, turn: &'a s
 }
 
 /// Returns a head in which the recipient follows the channel, if it precedes it in this one.
+/// The second pattern also allows any other content type.
 ///
 /// OpenAI's harmony format allows both orders. Its chat templates write the one, and its models
-/// mostly generate the other, followed by a content type.
-fn with_channel_first(head: &Pattern) -> Option<Pattern> {
+/// mostly generate the other.
+fn with_channel_first(head: &Pattern) -> Option<(Pattern, Pattern)> {
     let text = head.as_str();
     let markers: Vec<_> = atoms::markers(text).collect();
-    let [channel, message] = markers[..] else {
+    let [channel, .., message] = markers[..] else {
         return None;
     };
     let recipient = &text[..channel.start()];
-    if !recipient.contains(NAME) || message.end() < text.trim_end().len() {
+    // A head that is nothing but the name has no words that could mark it elsewhere.
+    if !recipient.contains(NAME)
+        || recipient.trim() == NAME
+        || message.end() < text.trim_end().len()
+    {
         return None;
     }
 
     let channel_name = atoms::split(&text[channel.end()..message.start()]).next()?;
-    let channel = [channel.as_str(), channel_name.as_str()].concat();
-    Some(Pattern::with_gap(
-        &[&channel, recipient].concat(),
-        message.as_str(),
-    ))
+    if atoms::is_marker(channel_name.as_str()) {
+        return None;
+    }
+    let (channel, content_type) =
+        text[channel.start()..].split_at(channel.len() + channel_name.end());
+    let start = [channel, recipient].concat();
+    let exact = Pattern::new(&[&start, content_type].concat());
+    Some((exact, Pattern::with_gap(&start, message.as_str())))
 }
 
 /// Splits the text after the last call into what the model writes and the token that stops it.
@@ -286,8 +309,8 @@ fn split_end<'a>(
 ) -> (&'a str, Option<String>) {
     let tokens = vocabulary.find_all(after);
     let mut stops = tokens.iter();
-    if let Some((at, _)) = stops.find(|(_, token)| vocabulary.stop_tokens.contains(token)) {
-        return (&after[..*at], None);
+    if let Some((at, token)) = stops.find(|(_, token)| vocabulary.stop_tokens.contains(token)) {
+        return (&after[..*at], Some((*token).to_owned()));
     }
 
     // The turn is left open for the tool's result, so its last token hands over to the tool.

@@ -94,7 +94,10 @@ impl Run {
             return Some(OTHER_TOKENIZER.to_owned());
         }
         text.special_tokens.clone_from(&origin.special_tokens);
-        text.stop_token_ids.clone_from(&origin.stop_token_ids);
+        text.stop_token_ids = origin
+            .clone()
+            .with_corrected_stop_tokens(text)
+            .stop_token_ids;
         None
     }
 

@@ -54,7 +54,7 @@ impl Origin {
 
     /// Earlier releases stopped at a token that also ends the reasoning, and not at the one that ends
     /// a tool call. Correcting that is no change of the model's stop tokens.
-    fn with_corrected_stop_tokens(mut self, text: &TextModel) -> Self {
+    pub(super) fn with_corrected_stop_tokens(mut self, text: &TextModel) -> Self {
         let format = text.tokenizer.reply_format();
         let decode = |id: &u32| text.tokenizer.decode(&[*id], false).unwrap_or_default();
         let (then, now) = (&self.stop_token_ids, &text.stop_token_ids);

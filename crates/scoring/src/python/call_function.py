@@ -125,11 +125,16 @@ def needs(name: str, missing: list[str]) -> str:
     )
 
 
-def sources_of(function: Callable[..., Any], source: Source) -> list[Source]:
-    """Returns the reward's file, and the one from which it has imported the function."""
-    module = sys.modules.get(getattr(getattr(function, "func", function), "__module__", ""))
+def reads_messages(function: Callable[..., Any], source: Source) -> bool:
+    """Looks at the reward's file, and at the function's own code if it was imported from another."""
+    if source.reads_messages():
+        return True
+    inner = getattr(function, "func", function)
+    module = sys.modules.get(getattr(inner, "__module__", ""))
     file = getattr(module, "__file__", None) or ""
-    return [source, Source(Path(file))] if file.endswith(".py") and os.path.isfile(file) else [source]
+    # A function that a factory made, or an instance, is found by the top-level name that defines it.
+    name = getattr(inner, "__qualname__", type(inner).__qualname__).split(".")[0]
+    return file.endswith(".py") and os.path.isfile(file) and Source(Path(file)).function_reads_messages(name)
 
 
 def parsed(value: Any) -> Any:
@@ -227,7 +232,7 @@ class RewardFunction:
             words = self.source.words(keys["function"])
             self.is_trl = "completions" in words and "solution_str" not in words
         self.takes_batch = self.is_trl or "solution_strs" in self.signature.parameters
-        self.reads_messages = any(source.reads_messages() for source in sources_of(self.function, self.source))
+        self.reads_messages = reads_messages(self.function, self.source)
         self.check_signature()
 
     def check_signature(self) -> None:
@@ -260,11 +265,16 @@ class RewardFunction:
         result = self.function(**{**arguments, **self.kwargs})
         return LOOP.run_until_complete(result) if inspect.isawaitable(result) else result
 
+    def wants_final_answer(self) -> bool:
+        """The name may also be that of a setting with a default of its own."""
+        parameter = self.signature.parameters.get(FINAL_ANSWER)
+        return parameter is not None and parameter.default in (parameter.empty, None, "")
+
     def score_one(self, request: Json) -> Json:
         arguments = verl_arguments(request, self.keys)
         arguments[self.signature.solution_parameter()] = arguments.pop("solution_str")
         # verl has no such argument, so a function that hands its `**kwargs` on might not expect it.
-        if FINAL_ANSWER in self.signature.parameters:
+        if self.wants_final_answer():
             arguments[FINAL_ANSWER] = request[FINAL_ANSWER]
         return response_to(self.call(arguments))
 

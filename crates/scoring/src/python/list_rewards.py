@@ -184,7 +184,8 @@ def check(module: ModuleType, path: Path, keys: Json) -> Json:
 def failure(error: BaseException, path: Path) -> Json:
     """A mistake is in the file or the config. Any other failure may be due to this machine."""
     kind = "other"
-    if isinstance(error, (SyntaxError, ConfigError)):
+    # A package that the file imports may only be too new for this machine's Python.
+    if isinstance(error, ConfigError) or (isinstance(error, SyntaxError) and error.filename == str(path)):
         kind = "mistake"
     elif isinstance(error, ImportError):
         kind = "import"

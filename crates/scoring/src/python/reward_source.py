@@ -62,8 +62,13 @@ def reads_message_content(node: ast.AST) -> bool:
         message, keys = node.func.value, constants(node.args[:1])
     else:
         return False
-    # The constant of `-1` is 1.
-    return keys == ["content"] and isinstance(message, ast.Subscript) and constants([message.slice]) in ([0], [1])
+    if keys != ["content"] or not isinstance(message, ast.Subscript):
+        return False
+    # Other indices, as in `row["messages"][1]["content"]`, read a dataset's conversation.
+    index = next((node for node in ast.walk(message.slice) if isinstance(node, ast.expr)), None)
+    if isinstance(index, ast.UnaryOp) and isinstance(index.op, ast.USub):
+        return isinstance(index.operand, ast.Constant) and index.operand.value == 1
+    return isinstance(index, ast.Constant) and index.value == 0
 
 
 class Source:
@@ -103,3 +108,6 @@ class Source:
 
     def reads_messages(self) -> bool:
         return any(map(reads_message_content, ast.walk(self.tree)))
+
+    def function_reads_messages(self, name: str) -> bool:
+        return any(map(reads_message_content, walk(self.code_of(name))))

@@ -269,6 +269,55 @@ fn a_truncated_call_never_runs_with_fewer_arguments() {
 }
 
 #[test]
+fn a_malformed_call_is_text_and_never_swallows_the_next() {
+    let named = |name: &str| *STYLES.iter().find(|style| style.name == name).unwrap();
+    let cases = [
+        ("name as key", r#"<|list|>[{"look_up": {"count": 1}"#),
+        ("python", "<scr ipt>look_up(count=1)</script>"),
+        (
+            "keys and values",
+            "<|mulled|><act>look_up<k>text</k><v>a</v>oops<act>look_up<k>count</k><v>1</v></act>",
+        ),
+    ];
+    for (name, text) in cases {
+        let format = named(name).format(Markers::Special);
+        let tokens = format.text.tokenizer.encode(text).unwrap();
+        assert_eq!(
+            served(&format, json!({"tools": tools()}), &tokens).calls,
+            [],
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn a_prompt_that_was_rendered_elsewhere_may_begin_the_thought() {
+    let mut text = CHANNELS.format(Markers::Special).text;
+    text.set_chat(None);
+    let (format, prompt) = (text.tokenizer.reply_format(), "?<|lane|>notes<|body|>Okay,");
+    let answer = |text| ParsedReply::new(text, prompt, format, ReasoningMode::Optional).answer();
+    assert_eq!(answer(" 7"), None);
+    assert_eq!(
+        answer(" 7<|over|><|im_start|>assistant<|lane|>reply<|body|>12"),
+        Some("12")
+    );
+}
+
+#[test]
+fn an_sft_target_may_have_the_models_own_delimiters() {
+    let format = CHANNELS.format(Markers::Special);
+    let expected = sampled(&format, &with_thought(ChatMessage::assistant("12")));
+    let written = format
+        .text
+        .tokenizer
+        .decode(&expected[..expected.len() - 1], false)
+        .unwrap();
+    let writer = ReplyWriter::new(&format.text, ReasoningMode::Optional);
+    let target = writer.target_tokens(&prompt(&format), &ChatMessage::assistant(written));
+    assert_eq!(target.unwrap(), expected);
+}
+
+#[test]
 fn the_recipient_of_a_call_may_follow_its_channel() {
     let format = CHANNELS.format(Markers::Special);
     let text = "<|lane|>action for=kit.look_up json<|body|>{\"count\": 1}<|yield|>";
@@ -279,12 +328,20 @@ fn the_recipient_of_a_call_may_follow_its_channel() {
         received.calls,
         [("look_up".to_owned(), json!({"count": 1}))]
     );
+
+    let mut tools = tools();
+    tools[0]["function"]["strict"] = true.into();
+    assert_allowed(&format, &json!({"tools": tools}), &tokens, "reordered");
 }
 
 #[test]
 fn only_tokens_outside_a_reply_stop_sampling() {
     let stops = |style: Style| {
-        let text = style.format(Markers::Special).text;
+        let mut text = style.format(Markers::Special).text;
+        // A run sets the template again, which must give the same format.
+        let before = text.tokenizer.reply_format().clone();
+        text.set_chat(text.chat.clone());
+        assert_eq!(*text.tokenizer.reply_format(), before);
         text.tokenizer.decode(&text.stop_token_ids, false).unwrap()
     };
     assert_eq!(stops(CHANNELS), "<|im_end|><|yield|>");

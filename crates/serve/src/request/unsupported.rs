@@ -17,7 +17,7 @@ const READ: &str = "add_generation_prompt add_special_tokens chat_template_kwarg
 
 /// The fields for accounting, caching and scheduling, and those that only qualify a refused field.
 const WITHOUT_EFFECT: &str = "background cache_control cache_prompt cache_salt client_metadata \
-    context_management early_stopping guided_decoding_backend length_penalty metadata prediction \
+    context_management early_stopping function_call guided_decoding_backend length_penalty metadata prediction \
     priority prompt_cache_key prompt_cache_retention request_id safety_identifier service_tier \
     session_id spaces_between_special_tokens store stream_interval truncation truncation_side user";
 
@@ -32,7 +32,6 @@ const REFUSED: &[(&str, &str)] = &[
     ("dry_multiplier", "0"),
     ("ebnf", "null"),
     ("frequency_penalty", "0"),
-    ("function_call", "\"none\""),
     ("functions", "null"),
     ("guided_whitespace_pattern", "null"),
     ("ignore_eos", "false"),
@@ -59,7 +58,6 @@ const REFUSED: &[(&str, &str)] = &[
     ("truncate_prompt_tokens", "null"),
     ("typical_p", "1"),
     ("use_beam_search", "false"),
-    ("verbosity", "\"medium\""),
     ("vllm_xargs", "null"),
     ("watermarking", "false"),
     ("web_search_options", "null"),

@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use tina_config::{Repair, RunConfig};
+use tina_config::RunConfig;
 use tina_model_files::TextModel;
 
 use super::{Dataset, key};
@@ -19,12 +19,7 @@ impl Dataset {
         config: &RunConfig,
         base_model: &TextModel,
     ) -> Result<Self, DataError> {
-        // A run of an earlier release goes on evaluating on the prompts that it began with.
-        let mut config = config.clone();
-        if !self.options.verbatim {
-            config.data.repairs = Repair::ALL.to_vec();
-        }
-        self.suites = LoadedSuite::load_all(&config, base_model, &self)?;
+        self.suites = LoadedSuite::load_all(config, base_model, &self)?;
         Ok(self)
     }
 

@@ -1,7 +1,7 @@
 //! Writes SFT targets for a model whose replies have delimiters of its own, such as channels.
 
 use tina_model_files::{ChatMessage, ModelError, Result, TextModel};
-use tina_reply::{Probe, ReplyStart, ThinkBlock};
+use tina_reply::{Probe, ReplyFormat, ReplyStart, ThinkBlock};
 
 /// Tokenizes a reply up to the token that ends it. The chat template writes its answer and its tool
 /// calls. The reasoning is added here, because many templates would leave it out.
@@ -12,7 +12,7 @@ pub(super) fn target_tokens(
     reply: &ChatMessage,
 ) -> Result<Vec<u32>> {
     let format = model.tokenizer.reply_format();
-    let block = ThinkBlock::at_start(reply.text());
+    let block = in_own_tags(reply.text(), format).or_else(|| ThinkBlock::at_start(reply.text()));
     let reasoning = reply
         .reasoning
         .as_deref()
@@ -22,9 +22,9 @@ pub(super) fn target_tokens(
         None => reply.text(),
     };
 
+    let answer_open = format.answer().open.trim();
     let body = write_body(model, answer, reply)?;
     let (open, close) = (&format.reasoning().open, &format.reasoning().close);
-    let answer_open = format.answer().open.trim();
     let text = match (start, reasoning.map(str::trim)) {
         (ReplyStart::Closed, _) if prompt.trim_end().ends_with(answer_open) => {
             let rest = body.trim_start().strip_prefix(answer_open);
@@ -58,6 +58,19 @@ pub(super) fn target_tokens(
         None => tokens.extend(model.stop_token_ids.first()),
     }
     Ok(tokens)
+}
+
+/// Splits a target that already has the model's own delimiters, which the template would remove.
+fn in_own_tags<'a>(text: &'a str, format: &ReplyFormat) -> Option<ThinkBlock<'a>> {
+    let tags = format.own_think_tags()?;
+    let (reasoning, rest) = text
+        .trim_start()
+        .strip_prefix(tags.open)?
+        .split_once(tags.close)?;
+    Some(ThinkBlock {
+        reasoning,
+        rest: Some(format.unwrap_answer(rest)),
+    })
 }
 
 /// Returns what the template writes for a reply without reasoning, including the end of the turn.

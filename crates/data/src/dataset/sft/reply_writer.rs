@@ -31,7 +31,7 @@ pub fn reference_message(answer: &str, model: &TextModel) -> ChatMessage {
 
 fn has_own_call_delimiters(model: &TextModel) -> bool {
     let format = model.tokenizer.reply_format();
-    format.has_own_delimiters() && format.calls().is_some()
+    model.chat.is_some() && format.has_own_delimiters() && format.calls().is_some()
 }
 
 /// Writes replies in the model's format.
@@ -68,7 +68,8 @@ impl<'a> ReplyWriter<'a> {
     /// block at most, so the reply loses its reasoning if the prompt has turned thinking off.
     pub fn target_tokens(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>> {
         let is_written_by_template = !reply.has_tool_calls() || has_own_call_delimiters(self.model);
-        if self.format().has_own_delimiters() && is_written_by_template {
+        let has_own_delimiters = self.model.chat.is_some() && self.format().has_own_delimiters();
+        if has_own_delimiters && is_written_by_template {
             return own_delimiters::target_tokens(self.model, prompt, self.start(prompt), reply);
         }
 
