@@ -12,7 +12,7 @@ use tina_config::{ENVIRONMENT_REWARD, RunConfig};
 use tina_data::Prompt;
 use tina_model::{ModelError, Tokenizer};
 use tina_proto::v1;
-use tina_results::{Completion, InvalidCompletion, RewardValue};
+use tina_results::{Completion, InvalidCompletion, RewardValue, outcome::is_correct};
 use tina_reward::RewardScore;
 use tina_run::folder::RunFolder;
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
@@ -324,11 +324,11 @@ fn to_completion(
     completion.worker = played.worker;
     completion.judged = reward.is_some();
     completion.reward = reward.unwrap_or_default();
-    completion.correct = reward.is_some_and(|reward| reward >= 1.0);
     let own = RewardValue {
         is_error: played.response.is_error,
         ..reward_value(ENVIRONMENT_REWARD, reward, reason)
     };
+    completion.correct = is_correct(&own, None);
     completion.rewards = std::iter::once(own).chain(metrics).collect();
     Ok(completion)
 }

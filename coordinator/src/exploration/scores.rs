@@ -1,13 +1,14 @@
-//! Exploration goes by a completion's score, which is its `eval.reward`. The sum of all rewards would
-//! make a success of a wrong answer that is merely shorter or better formatted than the rest of its group.
+//! Exploration goes by a completion's score. That is 1 or 0 if `eval.reward` says what is correct, and
+//! otherwise that reward's value. Credit for the format or the length would make a success of a wrong answer.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use tina_config::RunConfig;
 use tina_results::{
-    Completion, Group,
+    Group,
     outcome::{Outcome, deciding_reward},
 };
+use tina_reward::RewardKind;
 
 /// Scores that differ by less than this fraction differ only by rounding.
 const ROUNDING_ERROR: f64 = 1e-9;
@@ -25,7 +26,7 @@ pub(super) struct Scores {
 impl Scores {
     /// Returns `None` if no completion has a score.
     pub(super) fn of_group(config: &RunConfig, group: &Group) -> Option<Self> {
-        let values = Vec::from_iter(group.iter().filter_map(|one| score(config, one)));
+        let values = Vec::from_iter(of_completions(config, group).into_iter().flatten());
         let reward = group
             .iter()
             .find_map(|one| deciding_reward(&one.rewards, Some(config)));
@@ -77,13 +78,38 @@ pub(super) fn of_batch(config: &RunConfig, batch: &[Group]) -> ScoresByReward {
     )
 }
 
-pub(super) fn score(config: &RunConfig, completion: &Completion) -> Option<f64> {
-    if !completion.judged {
-        return None;
+/// Returns the score of each completion, or `None` for an unscored one.
+pub(super) fn of_completions(config: &RunConfig, group: &Group) -> Vec<Option<f64>> {
+    let outcomes = group
+        .iter()
+        .map(|one| Outcome::from_completion(one, Some(config)));
+    let outcomes = Vec::from_iter(outcomes);
+    // A function may omit `acc` for a malformed completion, but a group's scores need one scale.
+    let states_correctness = outcomes.iter().any(|outcome| outcome.states_correctness);
+    let goes_by_correctness = states_correctness && !has_task_metric(config, group);
+
+    let mut scores = Vec::with_capacity(group.len());
+    for (completion, outcome) in group.iter().zip(outcomes) {
+        scores.push(match outcome.reward {
+            _ if !completion.judged => None,
+            None => None,
+            Some(_) if goes_by_correctness => Some(f64::from(outcome.is_correct)),
+            // The journal's JSON may change the last bit of an f64, which a resumed run must not notice.
+            Some(value) => Some((value as f32).clamp(f32::MIN, f32::MAX).into()),
+        });
     }
-    let value = Outcome::from_completion(completion, Some(config)).reward?;
-    // The journal's JSON may change the last bit of an f64, which a resumed run must not notice.
-    Some((value as f32).clamp(f32::MIN, f32::MAX).into())
+    scores
+}
+
+/// A metric such as chrF is the task's goal and no partial credit. Good completions rarely reach 1.
+fn has_task_metric(config: &RunConfig, group: &Group) -> bool {
+    let mut completions = group.iter();
+    let Some(deciding) = completions.find_map(|one| deciding_reward(&one.rewards, Some(config)))
+    else {
+        return false;
+    };
+    let mut rewards = config.reward.iter();
+    rewards.any(|one| one.name == *deciding.name && matches!(one.kind, RewardKind::Metric(_)))
 }
 
 /// Returns by how much `score` exceeds `other`, or 0 if it doesn't.

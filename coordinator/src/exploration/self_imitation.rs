@@ -9,7 +9,7 @@ use tina_results::{Completion, Group};
 
 use super::{
     logprob,
-    scores::{Scores, ScoresByReward, excess, score},
+    scores::{Scores, ScoresByReward, excess, of_completions},
 };
 
 /// A buffer with fewer successes gets proportionally fewer draws. Otherwise the first few successes
@@ -32,7 +32,8 @@ impl Success {
     ) -> Option<Self> {
         let scored = group
             .iter()
-            .filter_map(|one| Some((score(config, one)?, &**one)));
+            .zip(of_completions(config, group))
+            .filter_map(|(one, score)| Some((score?, &**one)));
         let scores = Scores::of_group(config, group)?;
 
         // Of equally good completions, the likeliest has the least sampling noise in it.

@@ -1,14 +1,21 @@
 use std::{path::Path, sync::Arc};
 
 use tina_proto::v1;
-use tina_results::RewardValue;
+use tina_results::{RewardValue, outcome::is_correct};
 
 use super::*;
 
+/// A program's reward has any scale, and doesn't say what is correct.
 fn config() -> RunConfig {
-    let text = "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\nreward = [{kind = 'numeric', name = 'r'}]\n\
-                algorithm = {self_imitation = 0.5, entropy_bonus = 2}";
-    RunConfig::parse(text, "test", Path::new("/"), &[], |_, _| ()).unwrap()
+    config_with("kind = 'external', command = ['r']")
+}
+
+fn config_with(reward: &str) -> RunConfig {
+    let text = format!(
+        "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n\
+         reward = [{{name = 'r', {reward}}}]\nalgorithm = {{self_imitation = 0.5, entropy_bonus = 2}}"
+    );
+    RunConfig::parse(&text, "test", Path::new("/"), &[], |_, _| ()).unwrap()
 }
 
 /// Each completion is one token, which is its index, with a surprisal of `nats`.
@@ -160,4 +167,53 @@ fn successes_that_do_not_recur_fade_and_expire() {
 
     earlier.resize(window_steps(&config()) as usize + 32, [0.0; 4]);
     assert_draws(&earlier, 0.0, [0.0; 4]);
+}
+
+/// Returns the entropy coefficient of a group that repeats itself, and the token that is imitated.
+fn explore(config: &RunConfig, group: Group) -> (f64, Option<u32>) {
+    let (mut exploration, batch) = (Exploration::default(), vec![group; 64]);
+    let first = record(&exploration, config, 1, &batch);
+    exploration.add_step(config, 1, &first, &batch);
+
+    let imitated = record(&exploration, config, 2, &batch).imitated;
+    let token = imitated
+        .first()
+        .map(|one| one.completions[0].completion.as_ref().unwrap().tokens[0]);
+    (first.groups[0].entropy_coef, token)
+}
+
+#[test]
+fn acc_decides_on_success_whatever_the_score() {
+    let config = config_with("kind = 'python', path = 'r.py'");
+    let with_acc = |scores, accuracies: [Option<f64>; 4]| {
+        let mut group = group("r", scores, 0.0);
+        for (one, accuracy) in group.iter_mut().zip(accuracies) {
+            let one = Arc::make_mut(one);
+            one.rewards[0].metrics = Vec::from_iter(accuracy.map(|value| ("acc".into(), value)));
+            one.correct = is_correct(&one.rewards[0], config.reward.first());
+        }
+        explore(&config, group)
+    };
+    let (wrong, correct) = (Some(0.0), Some(1.0));
+
+    assert_eq!(with_acc([0.0, 0.1, 0.0, 2.0], [wrong; 4]), (2.0, None));
+    assert_eq!(
+        with_acc([-1.0, 0.1, -1.0, -1.0], [None, wrong, None, None]),
+        (2.0, None)
+    );
+    assert_eq!(
+        with_acc([0.9, 0.5, 0.0, 0.0], [wrong, correct, wrong, wrong]),
+        (1.5, Some(1))
+    );
+    assert_eq!(with_acc([0.9, 0.5, 0.7, 0.5], [correct; 4]), (0.0, None));
+    assert_eq!(with_acc([0.0, 0.1, 0.0, 0.0], [None; 4]), (1.5, Some(1)));
+}
+
+#[test]
+fn passing_some_tests_is_no_success_but_a_high_task_metric_is() {
+    let partly = || group("r", [0.0, 0.5, 0.0, 0.0], 0.0);
+    let code = config_with("kind = 'code', partial = true");
+    assert_eq!(explore(&code, partly()), (2.0, None));
+    let metric = config_with("kind = 'metric', task = 'text'");
+    assert_eq!(explore(&metric, partly()), (1.5, Some(1)));
 }

@@ -317,10 +317,7 @@ impl<'a> Improver<'a> {
 
         let mut scored = Vec::new();
         for ((example, answer), rewards) in examples.iter().zip(completions).zip(rewards) {
-            let outcome = Outcome {
-                is_correct: self.scorer.total(&rewards).correct,
-                ..Outcome::from_rewards(&rewards, Some(self.config))
-            };
+            let outcome = Outcome::from_rewards(&rewards, Some(self.config));
             let sequence = TrainingSequence::new(example.tokens.clone(), answer.tokens);
             scored.push((sequence, outcome));
         }

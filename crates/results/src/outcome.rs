@@ -1,4 +1,5 @@
-//! Finds what a completion contributes to an evaluation.
+//! Defines when a completion is correct, and what it contributes to an evaluation. Scoring stores
+//! [`is_correct`] in [`Completion::correct`], which metrics, evaluations, advice and exploration read.
 
 use tina_config::RunConfig;
 use tina_reward::{Reward, RewardKind, UnscoredPolicy};
@@ -6,7 +7,7 @@ use tina_reward::{Reward, RewardKind, UnscoredPolicy};
 use crate::{Completion, RewardValue, suites::benchmark_score};
 
 /// The metric with which a `python` reward says whether an answer is correct, as it does in verl.
-pub const ACCURACY_METRIC: &str = "acc";
+const ACCURACY_METRIC: &str = "acc";
 
 /// The result of `eval.reward` for one completion.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -20,7 +21,23 @@ pub struct Outcome {
     pub states_correctness: bool,
 }
 
+/// Whether the reward that decides on a completion calls it correct. `configured` is that reward's
+/// config, which an environment and a benchmark's verifier lack.
+pub fn is_correct(deciding: &RewardValue, configured: Option<&Reward>) -> bool {
+    stated_accuracy(deciding, configured).or(deciding.value) >= Some(1.0)
+}
+
+fn stated_accuracy(reward: &RewardValue, configured: Option<&Reward>) -> Option<f64> {
+    if !matches!(configured?.kind, RewardKind::Python(_)) {
+        return None;
+    }
+    let mut metrics = reward.metrics.iter();
+    let (_, accuracy) = metrics.find(|(name, _)| name == ACCURACY_METRIC)?;
+    Some(*accuracy)
+}
+
 impl Outcome {
+    /// The completion keeps the correctness that it was scored with, because its config may be unknown.
     pub fn from_completion(completion: &Completion, config: Option<&RunConfig>) -> Self {
         Self {
             is_correct: completion.correct,
@@ -28,7 +45,7 @@ impl Outcome {
         }
     }
 
-    /// The caller sets `is_correct`. Without a config, the first reward counts.
+    /// Without a config, the first reward counts.
     pub fn from_rewards(rewards: &[RewardValue], config: Option<&RunConfig>) -> Self {
         let Some(deciding) = deciding_reward(rewards, config) else {
             // `eval.reward` may name a metric that only some episodes return.
@@ -50,13 +67,11 @@ impl Outcome {
             value = value.map(|value| 0.0 - value);
         }
 
-        let is_python = configured.is_some_and(|one| matches!(one.kind, RewardKind::Python(_)));
-        let mut metrics = deciding.metrics.iter();
-        let has_accuracy = is_python && metrics.any(|(name, _)| name == ACCURACY_METRIC);
+        let has_accuracy = stated_accuracy(deciding, configured).is_some();
         Self {
             reward: value.or(counts_as_zero.then_some(0.0)),
             is_unscored: deciding.value.is_none(),
-            is_correct: false,
+            is_correct: is_correct(deciding, configured),
             states_correctness: verifies || has_accuracy || benchmark_score(rewards).is_some(),
         }
     }

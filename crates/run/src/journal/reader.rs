@@ -41,8 +41,7 @@ pub struct JournalReader {
 pub struct EvalCompletion {
     pub sample: SampleId,
     pub text: String,
-    /// Whether the reward function named by `eval.reward` gave the completion a score of at least
-    /// 1.
+    /// The result of [`tina_results::outcome::is_correct`] when the completion was scored.
     pub correct: bool,
     pub tokens: u32,
     pub truncated: bool,

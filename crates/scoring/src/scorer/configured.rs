@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc};
 use tina_config::RunConfig;
 use tina_data::{RewardScope, rows::Row};
 use tina_reply::ParsedReply;
-use tina_results::{RewardValue, outcome::ACCURACY_METRIC};
+use tina_results::RewardValue;
 use tina_reward::{Reward, RewardKind, RewardScore, RuleOutput, code::code_blocks};
 
 use super::{CompletionToScore, input::ScoringInput, program::RewardProgram};
@@ -68,18 +68,6 @@ impl ConfiguredReward {
             name: self.name.clone(),
             is_inapplicable: true,
             ..RewardValue::default()
-        }
-    }
-
-    /// Whether this reward's value says that the completion is correct.
-    pub(super) fn is_correct(&self, reward: &RewardValue) -> bool {
-        let accuracy = reward
-            .metrics
-            .iter()
-            .find(|(name, _)| name == ACCURACY_METRIC);
-        match (&self.reward.kind, accuracy) {
-            (RewardKind::Python(_), Some((_, accuracy))) => *accuracy >= 1.0,
-            _ => reward.value >= Some(1.0),
         }
     }
 

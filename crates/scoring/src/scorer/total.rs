@@ -1,6 +1,6 @@
 //! Adds up the rewards of a completion.
 
-use tina_results::{Completion, RewardValue, suites::benchmark_score};
+use tina_results::{Completion, RewardValue, outcome::is_correct, suites::benchmark_score};
 use tina_reward::{Reward, UnscoredPolicy};
 
 use super::Scorer;
@@ -24,7 +24,7 @@ impl Scorer {
             return RewardTotal {
                 reward: score.value.unwrap_or(0.0),
                 judged: score.value.is_some(),
-                correct: score.value >= Some(1.0),
+                correct: is_correct(score, None),
             };
         }
 
@@ -54,7 +54,7 @@ impl Scorer {
             judged: !is_skipped && (has_value || !has_omitted),
             correct: deciding.is_some_and(|reward| {
                 let mut rules = self.rules.iter();
-                rules.any(|rule| rule.name == reward.name && rule.is_correct(reward))
+                rules.any(|rule| rule.name == reward.name && is_correct(reward, Some(&rule.reward)))
             }),
         }
     }
