@@ -47,7 +47,7 @@ class TurnRequest:
 
 
 class _RolloutCancelled(Exception):
-    """The run was rolled back, and will request the step again."""
+    """The run has dropped the step. After a rollback, it requests the step again."""
 
 
 class Rollout:

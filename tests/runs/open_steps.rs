@@ -145,3 +145,84 @@ fn slow_a_step_that_never_ends_is_cut_off_after_the_limit() {
     assert_eq!(summary["end"]["reason"], "time_limit");
     assert_eq!(summary["steps"], 0);
 }
+
+/// This program serves as a reward for whole steps, and as an environment. The run `first` notes the
+/// work of step 1. In any other run, later steps hang while they hold a lock. Step 1 waits for one of
+/// them and then for the file `go`, and an evaluation waits until none of them is left.
+const HANGING: &str = r#"
+import fcntl, json, os, sys, time
+for line in sys.stdin:
+    request = json.loads(line)
+    key = f"key-{request.get('seed') or request['step']}"
+    with open("lock", "a") as lock:
+        if not os.path.exists("noted"):
+            open(key, "w").close()
+        elif request["evaluation"]:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        elif os.path.exists(key):
+            while not (os.path.exists("hanging") and os.path.exists("go")):
+                time.sleep(0.01)
+        else:
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            open("hanging", "w").close()
+            time.sleep(600)
+    scores = [0] * len(request.get("completions", []))
+    print(json.dumps({"id": request["id"], **({"rewards": scores} if scores else {"reward": 0})}), flush=True)
+"#;
+const HANGING_REWARD: &str = "[[reward]]\nkind = 'external'\ncommand = ['python3', 'hanging.py']\n\
+    per = 'step'\nslots = 4\ntimeout_s = 600\n";
+const HANGING_ENVIRONMENT: &str = "[environment]\ncommand = ['python3', 'hanging.py']\nprocesses = 6\nmax_tokens = 128\ntimeout_s = 600\n";
+
+/// Starts a pipeline in which `scorer` runs [`HANGING`].
+fn start_hanging(bench: &Bench, scorer: &str, option: &str) -> Up {
+    fs::write(bench.path("hanging.py"), HANGING).unwrap();
+    let config = fs::read_to_string(bench.path("run.toml")).unwrap();
+    let regex = "[[reward]]\nkind = \"regex\"\npattern = \"[a-d]\"\n";
+    fs::write(bench.path("run.toml"), config.replace(regex, scorer)).unwrap();
+
+    let start = |name, more: &[&str]| {
+        let small = [
+            "--set=algorithm.prompts_per_step=1",
+            "--set=algorithm.completions_per_prompt=2",
+            "--set=eval.before=false",
+        ];
+        bench.up(name, &[&small, more].concat())
+    };
+    start("first", &["--set=run.steps=1"]).finish().summary();
+    fs::write(bench.path("noted"), "").unwrap();
+    start("r", &["--set=algorithm.max_staleness=1", option])
+}
+
+fn assert_last_evaluation_waits_for_no_dropped_step(scorer: &str) {
+    let bench = Bench::new();
+    fs::write(bench.path("go"), "").unwrap();
+    let up = start_hanging(&bench, scorer, "--set=run.max_hours=1e-9");
+    let summary = up.finish().summary();
+
+    assert_eq!(summary["end"]["reason"], "time_limit");
+    let evaluated = journal(&bench, "r").evals().unwrap();
+    assert_eq!(Vec::from_iter(evaluated.iter().map(|eval| eval.step)), [1]);
+}
+
+#[test]
+fn a_limit_cancels_the_scoring_of_dropped_steps() {
+    assert_last_evaluation_waits_for_no_dropped_step(HANGING_REWARD);
+}
+
+#[test]
+fn a_limit_cancels_the_episodes_of_dropped_steps() {
+    assert_last_evaluation_waits_for_no_dropped_step(HANGING_ENVIRONMENT);
+}
+
+#[test]
+fn a_stop_cancels_later_steps_before_the_current_one_is_done() {
+    let bench = Bench::new();
+    let mut up = start_hanging(&bench, HANGING_ENVIRONMENT, "--set=run.steps=6");
+    up.wait("a later step", |_| bench.path("hanging").exists());
+    up.signal("INT");
+
+    let lock = fs::File::open(bench.path("lock")).unwrap();
+    up.wait("the end of its episodes", |_| lock.try_lock().is_ok());
+    fs::write(bench.path("go"), "").unwrap();
+    assert_eq!(up.finish().summary_of_stopped()["steps"], 1);
+}

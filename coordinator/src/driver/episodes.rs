@@ -19,8 +19,9 @@ use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tina_serve::ChatFormat;
 use tokio::{
     sync::mpsc::{self, UnboundedSender},
-    task::{AbortHandle, JoinError},
+    task::JoinError,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     CoordinatorError, PreparedRun, RunEvent,
@@ -28,6 +29,7 @@ use super::{
     event_loop::TaskResult,
     prompts,
     reporter::Reporter,
+    round_tasks::RoundTasks,
 };
 use crate::environment::{Environment, EnvironmentError, EpisodeSpec, FinishedEpisode, ModelCall};
 
@@ -57,7 +59,6 @@ pub(super) struct Episodes {
     player: Player,
     /// Model calls that are waiting for a completion, by call id.
     calls: BTreeMap<SampleId, ModelCall>,
-    playing: BTreeMap<SampleId, AbortHandle>,
     /// A counter that is incremented whenever all episodes are aborted. Results of episodes that
     /// started under an earlier value are discarded.
     generation: u64,
@@ -115,7 +116,6 @@ impl Episodes {
             config,
             player,
             calls: BTreeMap::new(),
-            playing: BTreeMap::new(),
             generation: 0,
             reported_unscored: false,
             results,
@@ -145,11 +145,13 @@ impl Episodes {
         self.environment().map(Environment::end_of_log)
     }
 
-    pub(super) fn abort_all(&mut self) {
+    /// Outdates the results that are on their way, because their rounds will be played again.
+    pub(super) fn begin_generation(&mut self) {
         self.generation += 1;
-        self.calls.clear();
-        let playing = std::mem::take(&mut self.playing);
-        playing.into_values().for_each(|task| task.abort());
+    }
+
+    pub(super) fn drop_calls_from(&mut self, first: RoundId) {
+        self.calls.retain(|call, _| call.group.round() < first);
     }
 
     pub(super) fn deliver(&mut self, completion: Completion) {
@@ -158,14 +160,21 @@ impl Episodes {
         }
     }
 
-    pub(super) fn play(&mut self, id: SampleId, task: &Prompt, params: v1::SamplingParams) {
+    pub(super) fn play(
+        &mut self,
+        id: SampleId,
+        task: &Prompt,
+        params: v1::SamplingParams,
+        tasks: &mut RoundTasks,
+    ) {
+        let round = id.group.round();
         let environment = match &self.player {
             Player::Environment(environment) => Arc::clone(environment),
             Player::Caller(rollouts) => {
                 // The caller's rewards need a whole batch, so the scheduler starts all of its
                 // episodes together. The first one stands for all of them.
                 if id.group.number() == 0 && id.index == 0 {
-                    let _ = rollouts.send(self.rollout(id.group.round(), params));
+                    let _ = rollouts.send(self.rollout(round, params, tasks.token(round)));
                 }
                 return;
             }
@@ -178,7 +187,7 @@ impl Episodes {
             sample_index: id.index,
             task: row.and_then(Result::ok).unwrap_or_default(),
             seed: seed_of(&key),
-            evaluation: id.group.round().purpose() == Purpose::Eval,
+            evaluation: round.purpose() == Purpose::Eval,
             key,
             params,
             generation: self.generation,
@@ -186,16 +195,20 @@ impl Episodes {
 
         let generation = self.generation;
         let results = self.results.clone();
-        let playing = threads::spawn(async move {
+        tasks.spawn(round, async move {
             let _ = results.send(match run_episode(environment, spec).await {
                 Ok(completion) => TaskResult::Played(generation, completion),
                 Err(error) => TaskResult::Failed(error.into()),
             });
         });
-        self.playing.insert(id, playing.abort_handle());
     }
 
-    fn rollout(&self, round: RoundId, params: v1::SamplingParams) -> Rollout {
+    fn rollout(
+        &self,
+        round: RoundId,
+        params: v1::SamplingParams,
+        cancellation: CancellationToken,
+    ) -> Rollout {
         let (config, algorithm) = (&self.config, &self.config.algorithm);
         let (groups, group_size) = match round.purpose() {
             Purpose::Train => (algorithm.prompts_per_step, algorithm.completions_per_prompt),
@@ -207,6 +220,7 @@ impl Episodes {
             group_size,
             params,
             generation: self.generation,
+            cancellation,
         }
     }
 
@@ -227,7 +241,6 @@ impl Episodes {
     /// Forgets an episode whose reward is final, and its model calls.
     pub(super) fn finish(&mut self, completion: &Completion, reporter: &Reporter) {
         let id = completion.id();
-        self.playing.remove(&id);
         self.calls.retain(|call, _| episode_of(*call) != id);
 
         // The first error has been reported already.

@@ -24,7 +24,7 @@ mod setup;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use tina_base::{RoundId, Version};
+use tina_base::{GroupId, RoundId, Version};
 use tina_config::RunConfig;
 use tina_data::{PromptFrame, SftSchedule};
 use tina_model::Tokenizer;
@@ -59,6 +59,7 @@ use super::{
     prompts::Prompts,
     reporter::Reporter,
     roles::Roles,
+    round_tasks::RoundTasks,
 };
 use crate::{
     CoordinatorError, Interruption, StopRequests,
@@ -152,6 +153,7 @@ pub(super) struct EventLoop {
     pub(super) uploader: Option<StoreUploader>,
     pub(super) tracker_tasks: Option<TrackerTasks>,
     shared: Arc<Shared>,
+    tasks: RoundTasks,
     /// Background tasks send their results here.
     results: UnboundedSender<TaskResult>,
     causes: EndCauses,
@@ -294,7 +296,11 @@ impl EventLoop {
                 }
             }
             TaskResult::Called(call) => {
-                if let Some(episodes) = &mut self.episodes {
+                // Dropping the call of a cancelled episode tells its player that no response will come.
+                let round = GroupId::from_wire(call.group_id).round();
+                if let Some(episodes) = &mut self.episodes
+                    && self.scheduler.round_progress(round).is_some()
+                {
                     self.pending.extend(episodes.called(call));
                 }
             }
@@ -391,6 +397,9 @@ impl EventLoop {
         folder: &RunFolder,
         results: &mut UnboundedReceiver<TaskResult>,
     ) -> Result<RunSummary, CoordinatorError> {
+        // The shutdown may wait for checkpoints and uploads, during which a judge would still be paid.
+        self.cancel_rounds_from(RoundId::eval(0));
+
         let reason = self.end_reason(&outcome);
         self.reporter.report_end(reason.clone(), &self.scheduler);
         let is_interrupted = matches!(outcome, RunEnd::Interrupted);

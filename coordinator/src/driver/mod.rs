@@ -32,6 +32,7 @@ mod prompts;
 mod provenance;
 mod reporter;
 mod roles;
+mod round_tasks;
 mod save_schedule;
 mod shutdown;
 mod suites;

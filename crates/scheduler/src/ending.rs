@@ -8,7 +8,8 @@
 //! | a stop | the oldest open step, unless it has to wait | no more |
 //! | a halt: a limit that is reached | nothing more | no more |
 //!
-//! The journal keeps the completions of the steps that stay open, and a resumed run continues them.
+//! The steps that won't be trained are dropped at once, so that they delay nothing and cost nothing more.
+//! The journal keeps their scored completions, and a resumed run continues them.
 
 use tina_base::{Purpose, RoundId};
 
@@ -32,18 +33,17 @@ impl Scheduler {
         let earliest = self.batch.as_ref().map_or(self.done.steps(), Batch::step);
         let planned = self.plan.steps;
         self.plan.steps = step.max(earliest).min(planned);
-        self.cancel_later_steps();
+        self.drop_steps_after(self.plan.steps);
         self.plan.steps < planned
     }
 
-    /// Frees the workers and the rewards for the last evaluation. Episodes go on, because their
-    /// processes would wait forever for the model calls of a closed step.
-    fn cancel_later_steps(&mut self) {
-        if self.plan.episodes {
+    /// Frees the workers, the rewards and the environment for the work that remains.
+    fn drop_steps_after(&mut self, last: u64) {
+        let first = RoundId::train(last.saturating_add(1));
+        if self.rounds.open.split_off(&first).is_empty() {
             return;
         }
-        let first = RoundId::train(self.plan.steps.saturating_add(1));
-        self.rounds.open.split_off(&first);
+        self.out.push(Command::CancelRoundsFrom(first));
 
         let mut cancelled = Vec::new();
         for worker in self.workers.open.values() {
@@ -71,7 +71,8 @@ impl Scheduler {
         let is_sampling = self.rounds.newest_step().is_some() && !self.plan.is_paced;
         let is_under_way = is_sampling || self.batch.is_some();
         let last = self.done.steps() + u64::from(is_under_way);
-        self.stop_after.get_or_insert(last);
+        let last = *self.stop_after.get_or_insert(last);
+        self.drop_steps_after(last);
         // A pause suspends the timeouts for missing workers, without which a stop could wait forever.
         self.paused = false;
     }
@@ -104,13 +105,9 @@ impl Scheduler {
         needs_workers && self.workers.open.is_empty()
     }
 
-    /// Whether a step or evaluation remains. The open steps after an early end don't count.
+    /// Whether a step or evaluation remains.
     pub(super) fn has_work_left(&self) -> bool {
-        let is_needed =
-            |id: &RoundId| id.purpose() == Purpose::Eval || id.step() <= self.plan.steps;
-        self.batch.is_some()
-            || self.rounds.open.keys().any(is_needed)
-            || self.next_round().is_some()
+        !self.is_between_rounds() || self.next_round().is_some()
     }
 
     pub(super) fn finish(&mut self) {

@@ -314,6 +314,7 @@ impl Scheduler {
         self.rounds.restored.clear();
         self.rounds.early.clear();
         self.batch = None;
+        self.timeline.is_ranking = false;
         self.out.push(Command::Rollback(version));
     }
 

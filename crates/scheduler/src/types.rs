@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tina_base::{GroupId, Purpose, SampleId, Version, device::DeviceName};
+use tina_base::{GroupId, Purpose, RoundId, SampleId, Version, device::DeviceName};
 use tina_proto::v1;
 use tina_results::{Comparison, Completion, Group};
 
@@ -252,6 +252,8 @@ pub enum Command {
     SendAdapter(StreamId, Version, Vec<Vec<u8>>),
     Sample(StreamId, Assignment),
     Cancel(StreamId, GroupId, Vec<u32>),
+    /// Stop scoring this round and all later ones, and abort their episodes. They won't open again.
+    CancelRoundsFrom(RoundId),
     /// Acknowledge a completion, because it is in the journal or has been passed to its episode.
     Ack(StreamId, SampleId),
     /// Start the multi-turn episode with the given id.
@@ -282,7 +284,7 @@ pub enum Command {
     Record(Arc<Completion>),
     RecordStep(Box<StepDone>),
     RecordEval(Box<EvalDone>),
-    /// Replace the newest policy version, and discard what was sampled after it. The learner repeated
+    /// Replace the newest policy version, and cancel and discard all work after it. The learner repeated
     /// that version's step and got a different adapter, because its arithmetic isn't deterministic.
     Rollback(Version),
     /// Log a join or departure of a worker or the learner, and show it to the user.

@@ -102,7 +102,7 @@ pub(crate) struct JudgeClient {
     config: LlmJudge,
     /// The client for the judge's server, or the error if the API key is missing.
     server: Result<Arc<OpenAiServer>, MissingKey>,
-    slots: Semaphore,
+    slots: Arc<Semaphore>,
     /// Replies are cached by request, because completions of the same prompt are often identical.
     replies: Mutex<HashMap<String, Arc<OnceCell<String>>>>,
     has_answered: AtomicBool,
@@ -110,7 +110,7 @@ pub(crate) struct JudgeClient {
     has_worked_before: AtomicBool,
     failed_starts: AtomicU32,
     /// The total cost of all replies, in billionths of a dollar.
-    nano_usd: AtomicU64,
+    nano_usd: Arc<AtomicU64>,
 }
 
 impl JudgeClient {
@@ -125,12 +125,12 @@ impl JudgeClient {
             name: name.to_owned(),
             config: config.clone(),
             server: server.map(|server| Arc::new(server.with_timeout(timeout))),
-            slots: Semaphore::new(config.slots as usize),
+            slots: Arc::new(Semaphore::new(config.slots as usize)),
             replies: Mutex::default(),
             has_answered: AtomicBool::new(false),
             has_worked_before: AtomicBool::new(false),
             failed_starts: AtomicU32::new(0),
-            nano_usd: AtomicU64::new(0),
+            nano_usd: Arc::default(),
         }
     }
 
@@ -277,7 +277,7 @@ impl JudgeClient {
 
     /// Sends one request and returns the reply and its cost.
     async fn post(&self, question: &str) -> Result<(String, f64), JudgeRequestError> {
-        let _slot = self.slots.acquire().await;
+        let slot = self.slots.clone().acquire_owned().await;
         let server = self.server.clone()?;
         let messages = json!([
             {"role": "system", "content": INSTRUCTIONS},
@@ -285,22 +285,30 @@ impl JudgeClient {
         ]);
         let body =
             json!({"messages": messages, "max_tokens": self.config.max_tokens, "temperature": 0});
-        let response = threads::run_blocking(move || server.chat(body)).await?;
-        let response = response.map_err(|error| JudgeRequestError::Server(error.into()))?;
+
+        // A request that has been sent can't be cancelled, so it keeps its slot and is paid for.
+        let (config, nano_usd) = (self.config.clone(), self.nano_usd.clone());
+        let exchange = threads::run_blocking(move || {
+            let _slot = slot;
+            let response = server.chat(body)?;
+            let usd = price(&config, &response["usage"]);
+            nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);
+            Ok((response, usd))
+        });
+        let result: Result<_, ServerError> = exchange.await?;
+        let (response, usd) = result.map_err(|error| JudgeRequestError::Server(error.into()))?;
         self.has_answered.store(true, Relaxed);
 
         let Some(content) = response["choices"][0]["message"]["content"].as_str() else {
             return Err(JudgeRequestError::NoText);
         };
-        let usd = self.price(&response["usage"]);
-        self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);
         Ok((content.to_owned(), usd))
     }
+}
 
-    fn price(&self, usage: &Value) -> f64 {
-        let tokens = |field: &str| usage[field].as_f64().unwrap_or(0.0);
-        let input_tokens = tokens("prompt_tokens");
-        let output_tokens = tokens("completion_tokens");
-        (input_tokens * self.config.input_price + output_tokens * self.config.output_price) / 1e6
-    }
+fn price(config: &LlmJudge, usage: &Value) -> f64 {
+    let tokens = |field: &str| usage[field].as_f64().unwrap_or(0.0);
+    let input_tokens = tokens("prompt_tokens");
+    let output_tokens = tokens("completion_tokens");
+    (input_tokens * config.input_price + output_tokens * config.output_price) / 1e6
 }

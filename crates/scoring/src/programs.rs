@@ -41,6 +41,9 @@ pub use self::{
     response::ProgramResponse,
 };
 
+/// A reward gets this long to finish a cancelled request, because a new process would repeat its imports.
+const CANCELLATION_GRACE: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Debug)]
 pub struct ProgramSpec {
     /// The program's purpose, for error messages.
@@ -91,13 +94,17 @@ impl ProgramPool {
     }
 
     /// Requests a reward. This waits for a free process, and then for at most the program's
-    /// timeout. Dropping the future kills the process that is handling the request.
+    /// timeout. Dropping the future withdraws the request. A process that is handling it is killed
+    /// after [`CANCELLATION_GRACE`].
     pub(crate) async fn request(
         &self,
         request: MakeRequest,
     ) -> Result<ProgramResponse, ProgramError> {
-        self.request_with_clock(request, ProgramClock::default())
-            .await
+        let clock = ProgramClock::default();
+        let mut responses = self
+            .submit(request, None, clock, CANCELLATION_GRACE)
+            .await?;
+        responses.pop().ok_or(ProgramError::MissingResponse)
     }
 
     /// Requests a reward, with a clock through which the timeout can be paused. Dropping the future
@@ -107,7 +114,7 @@ impl ProgramPool {
         request: MakeRequest,
         clock: ProgramClock,
     ) -> Result<ProgramResponse, ProgramError> {
-        let mut responses = self.submit(request, None, clock).await?;
+        let mut responses = self.submit(request, None, clock, Duration::ZERO).await?;
         responses.pop().ok_or(ProgramError::MissingResponse)
     }
 
@@ -119,8 +126,13 @@ impl ProgramPool {
         count: usize,
     ) -> Result<Vec<ProgramResponse>, ProgramError> {
         let request = Box::new(move |_| request.clone());
-        self.submit(request, Some(count), ProgramClock::default())
-            .await
+        self.submit(
+            request,
+            Some(count),
+            ProgramClock::default(),
+            CANCELLATION_GRACE,
+        )
+        .await
     }
 
     async fn submit(
@@ -128,12 +140,14 @@ impl ProgramPool {
         request: MakeRequest,
         batch: Option<usize>,
         clock: ProgramClock,
+        grace: Duration,
     ) -> Result<Vec<ProgramResponse>, ProgramError> {
         let (reply, answer) = oneshot::channel();
         let _ = self.slots.jobs.send(Job {
             request,
             clock,
             batch,
+            grace,
             reply,
         });
 

@@ -62,12 +62,29 @@ impl EventReceiver {
     }
 }
 
+#[derive(Debug)]
+struct Replies {
+    received: mpsc::UnboundedReceiver<CallerReply>,
+    /// Whether a request has been sent and not answered, which outlasts a request that is cancelled.
+    is_one_due: bool,
+}
+
+impl Replies {
+    async fn next(&mut self) -> CallerReply {
+        let Some(reply) = self.received.recv().await else {
+            return pending().await;
+        };
+        self.is_one_due = false;
+        reply
+    }
+}
+
 /// The run's end of the connection.
 #[derive(Clone, Debug)]
 pub struct Caller {
     events: EventSender,
     commands: Arc<Mutex<mpsc::UnboundedReceiver<CallerCommand>>>,
-    replies: Arc<Mutex<mpsc::UnboundedReceiver<CallerReply>>>,
+    replies: Arc<Mutex<Replies>>,
     pub options: Arc<CallerOptions>,
 }
 
@@ -97,7 +114,10 @@ impl Caller {
         let caller = Self {
             events,
             commands: Arc::new(Mutex::new(received_commands)),
-            replies: Arc::new(Mutex::new(received_replies)),
+            replies: Arc::new(Mutex::new(Replies {
+                received: received_replies,
+                is_one_due: false,
+            })),
             options: Arc::new(options),
         };
         (caller, CallerInput { commands, replies })
@@ -122,11 +142,14 @@ impl Caller {
     pub(super) async fn request(&self, event: CallerEvent) -> CallerReply {
         // Holding the lock keeps a second request from being sent before this one is answered.
         let mut replies = self.replies.lock().await;
-        self.send(event);
-        match replies.recv().await {
-            Some(reply) => reply,
-            None => pending().await,
+        if replies.is_one_due {
+            // The caller also answers a request that was cancelled.
+            replies.next().await;
         }
+
+        self.send(event);
+        replies.is_one_due = true;
+        replies.next().await
     }
 }
 
@@ -142,5 +165,31 @@ impl RewardCaller for Caller {
                 _ => Err(ExpectedRewards.into()),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_reply_to_a_cancelled_request_is_not_taken_for_the_next_one() {
+        let (events, _receiver) = event_channel();
+        let (caller, input) = Caller::new(events, CallerOptions::default());
+        let request = |step| StepRequest {
+            step,
+            evaluation: false,
+            completions: Vec::new(),
+        };
+        assert!(caller.rewards(request(1)).now_or_never().is_none());
+
+        for total in [1, 2] {
+            let reply = format!(r#"{{"command": "rewards", "rewards": [], "totals": [{total}]}}"#);
+            input.deliver(&reply).unwrap();
+        }
+        let scores = caller.rewards(request(2)).await.unwrap();
+        assert_eq!(scores.totals, [Some(2.0)]);
     }
 }

@@ -15,6 +15,7 @@ use tokio::sync::{
     mpsc::{UnboundedReceiver, UnboundedSender},
     oneshot,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Caller, CallerEvent, TurnResponse,
@@ -55,6 +56,7 @@ pub(crate) struct Rollout {
     pub(crate) params: v1::SamplingParams,
     /// The number of times that the run had aborted all episodes when this rollout was requested.
     pub(crate) generation: u64,
+    pub(crate) cancellation: CancellationToken,
 }
 
 /// The scored episodes of a step or evaluation.
@@ -120,6 +122,10 @@ pub(crate) struct CallerEpisodes {
 impl CallerEpisodes {
     pub(crate) async fn run(self, mut rollouts: UnboundedReceiver<Rollout>) {
         while let Some(rollout) = rollouts.recv().await {
+            // A rollout that has begun ends at its next turn instead, which the caller is waiting for.
+            if rollout.cancellation.is_cancelled() {
+                continue;
+            }
             match self.play(&rollout).await {
                 Ok(Some(finished)) => drop(self.results.send(TaskResult::RolledOut(finished))),
                 Ok(None) => self.caller.send(CallerEvent::Cancelled),
@@ -128,7 +134,7 @@ impl CallerEpisodes {
         }
     }
 
-    /// Returns `None` if the run was rolled back in the meantime.
+    /// Returns `None` if the round was cancelled in the meantime.
     async fn play(&self, rollout: &Rollout) -> Result<Option<FinishedRollout>, RolloutError> {
         let mut transcripts = Vec::new();
         for number in 0..rollout.groups {

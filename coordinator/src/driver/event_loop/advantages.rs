@@ -1,7 +1,7 @@
 //! Has the function of `algorithm.advantage_path` compute a batch's advantages, in the background,
 //! before the learner gets the batch.
 
-use tina_base::{Version, threads};
+use tina_base::{RoundId, Version};
 use tina_results::Group;
 use tina_scheduler::{Event, StreamId};
 use tina_scoring::advantage::AdvantageFunction;
@@ -29,13 +29,12 @@ impl EventLoop {
         self.pending.push_back(Event::RankingStarted);
         let prompts = self.prompts.for_groups(&groups);
         let results = self.results.clone();
-        threads::spawn(async move {
-            let _ = results.send(
-                match function.apply(version.step + 1, groups, prompts).await {
-                    Ok(groups) => TaskResult::Advantages(stream, version, groups),
-                    Err(error) => TaskResult::Failed(error.into()),
-                },
-            );
+        let step = version.step + 1;
+        self.tasks.spawn(RoundId::train(step), async move {
+            let _ = results.send(match function.apply(step, groups, prompts).await {
+                Ok(groups) => TaskResult::Advantages(stream, version, groups),
+                Err(error) => TaskResult::Failed(error.into()),
+            });
         });
     }
 

@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use futures::future::try_join_all;
-use tina_base::{RoundId, SampleId, Version, threads};
+use tina_base::{RoundId, SampleId, Version};
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
@@ -47,6 +47,7 @@ impl EventLoop {
                 };
                 self.send_to_worker(stream, ToWorker::Cancel(cancel));
             }
+            Command::CancelRoundsFrom(first) => self.cancel_rounds_from(first),
             Command::Ack(stream, id) => {
                 let ack = v1::CompletionAck {
                     group_id: id.group.to_wire(),
@@ -139,7 +140,7 @@ impl EventLoop {
         };
         let params = self.prompts.params(id.group.round(), Some(&task));
         if let Some(episodes) = &mut self.episodes {
-            episodes.play(id, &task, params);
+            episodes.play(id, &task, params, &mut self.tasks);
         }
     }
 
@@ -166,6 +167,7 @@ impl EventLoop {
 
         let mut prompts = self.prompts.for_groups(&done.groups);
         let step = done.record.step;
+        self.tasks.forget_before(RoundId::train(step));
         let mut update = UpdateRecord {
             probe_tokens: self.shared.spec.probe_tokens.clone(),
             advantages: take(&mut done.advantages),
@@ -234,9 +236,19 @@ impl EventLoop {
         }
     }
 
-    fn roll_back(&mut self, version: Version) {
+    /// Cancels the coordinator's own work on `first` and all later rounds. The scheduler cancels the workers'.
+    pub(super) fn cancel_rounds_from(&mut self, first: RoundId) {
+        self.tasks.cancel_from(first);
+        self.unscored.retain(|one| one.id().group.round() < first);
         if let Some(episodes) = &mut self.episodes {
-            episodes.abort_all();
+            episodes.drop_calls_from(first);
+        }
+    }
+
+    fn roll_back(&mut self, version: Version) {
+        self.cancel_rounds_from(RoundId::eval(version.step));
+        if let Some(episodes) = &mut self.episodes {
+            episodes.begin_generation();
         }
         self.failures.clear();
         self.write(JournalWrite::Rollback(version));
@@ -274,17 +286,19 @@ impl EventLoop {
         let scorer = self.scorer.clone();
         let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        threads::spawn(async move {
-            let rankings = with_prompts
-                .into_iter()
-                .map(|(prompt, group)| scorer.rank_group(&tokenizer, prompt, group));
-            let ranked = try_join_all(rankings).await;
-            let checked = ranked.and_then(|groups| scorer.check_rankings(&groups).map(|()| groups));
-            let _ = results.send(match checked {
-                Ok(ranked) => TaskResult::Ranked(stream, version, ranked),
-                Err(error) => TaskResult::Failed(error.into()),
+        self.tasks
+            .spawn(RoundId::train(version.step + 1), async move {
+                let rankings = with_prompts
+                    .into_iter()
+                    .map(|(prompt, group)| scorer.rank_group(&tokenizer, prompt, group));
+                let ranked = try_join_all(rankings).await;
+                let checked =
+                    ranked.and_then(|groups| scorer.check_rankings(&groups).map(|()| groups));
+                let _ = results.send(match checked {
+                    Ok(ranked) => TaskResult::Ranked(stream, version, ranked),
+                    Err(error) => TaskResult::Failed(error.into()),
+                });
             });
-        });
     }
 
     /// Computes the group-level rewards and writes them to the journal. The per-completion rewards

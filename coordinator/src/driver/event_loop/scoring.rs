@@ -1,9 +1,14 @@
 //! Has completions scored, and executes the decisions of [`FailureTracker`] on missing scores.
 
-use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::take,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::OptionFuture;
-use tina_base::{Purpose, RoundId, threads};
+use tina_base::{Purpose, RoundId};
 use tina_config::ENVIRONMENT_REWARD;
 use tina_results::Completion;
 use tina_run::journal::{JournalError, JournalReader, PromptRow};
@@ -159,9 +164,7 @@ impl EventLoop {
     /// Starts to score the completions that have arrived, and retries missing scores.
     pub(super) fn score(&mut self) {
         let arrived = take(&mut self.unscored);
-        if !arrived.is_empty() {
-            self.start_scoring(arrived);
-        }
+        self.start_scoring(arrived);
 
         let progress = |round| self.scheduler.round_progress(round);
         self.failures.advance(self.reporter.now(), progress);
@@ -173,20 +176,24 @@ impl EventLoop {
     }
 
     pub(super) fn start_scoring(&mut self, completions: Vec<Completion>) {
-        let mut unscored = Vec::with_capacity(completions.len());
+        let mut by_round = BTreeMap::<RoundId, Vec<_>>::new();
         for completion in completions {
-            let prompt = self.prompts.get(completion.id().group);
-            unscored.push((completion, prompt));
+            let group = completion.id().group;
+            let unscored = by_round.entry(group.round()).or_default();
+            unscored.push((completion, self.prompts.get(group)));
         }
-        let scorer = self.scorer.clone();
-        let results = self.results.clone();
-        let tokenizer = self.tokenizer.clone();
-        threads::spawn(async move {
-            let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
-            if let Err(error) = scorer.score(tokenizer, unscored, done).await {
-                let _ = results.send(TaskResult::Failed(error.into()));
-            }
-        });
+
+        for (round, unscored) in by_round {
+            let scorer = self.scorer.clone();
+            let results = self.results.clone();
+            let tokenizer = self.tokenizer.clone();
+            self.tasks.spawn(round, async move {
+                let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
+                if let Err(error) = scorer.score(tokenizer, unscored, done).await {
+                    let _ = results.send(TaskResult::Failed(error.into()));
+                }
+            });
+        }
     }
 
     /// Passes completions that were scored together to the tracker, round by round.
@@ -258,11 +265,14 @@ impl EventLoop {
             return;
         }
 
+        let Some(round) = completions.first().map(|one| one.id().group.round()) else {
+            return;
+        };
         let held = self.with_prompts(completions);
         let scorer = self.scorer.clone();
         let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        threads::spawn(async move {
+        self.tasks.spawn(round, async move {
             let _ = results.send(match scorer.retry(tokenizer, held, &rewards).await {
                 Ok(scored) => TaskResult::Scored(scored, Duration::ZERO),
                 Err(error) => TaskResult::Failed(error.into()),
@@ -270,12 +280,12 @@ impl EventLoop {
         });
     }
 
-    fn probe(&self, round: RoundId, rewards: BTreeSet<usize>) {
+    fn probe(&mut self, round: RoundId, rewards: BTreeSet<usize>) {
         let controls = self.controls.clone();
         let scorer = self.scorer.clone();
         let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        threads::spawn(async move {
+        self.tasks.spawn(round, async move {
             let _ = results.send(match scorer.probe(tokenizer, &controls, &rewards).await {
                 Ok(result) => TaskResult::Probed(round, result),
                 Err(error) => TaskResult::Failed(error.into()),

@@ -27,7 +27,8 @@ use crate::{
     CoordinatorError, RunEvent,
     driver::{
         Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, plan,
-        policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles, suites,
+        policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles,
+        round_tasks::RoundTasks, suites,
     },
     exploration::{self, Exploration, ScoringInputs},
     services::Shared,
@@ -227,6 +228,7 @@ impl EventLoop {
             ),
             config,
             shared: channels.shared,
+            tasks: RoundTasks::default(),
             results: channels.results,
             causes: EndCauses::default(),
             outcome: None,

@@ -281,6 +281,7 @@ impl Simulation {
             Command::RespondToEpisode(completion) => self.answer_episode(completion),
             Command::Close(stream, ..) | Command::Stop(stream, ..) => self.hang_up(stream),
             Command::SendAdapter(..) => unreachable!("no worker has a link"),
+            Command::CancelRoundsFrom(_) => unreachable!("no run ends early"),
             Command::WelcomeLearner(stream, ..)
             | Command::SendBatch(stream, ..)
             | Command::ReplayBatch(stream, ..) => {

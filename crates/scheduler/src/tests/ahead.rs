@@ -489,6 +489,25 @@ fn stopped_early(commands: &[Command]) -> Option<bool> {
     })
 }
 
+fn first_cancelled(commands: &[Command]) -> Option<RoundId> {
+    commands.iter().find_map(|command| match command {
+        Command::CancelRoundsFrom(first) => Some(*first),
+        _ => None,
+    })
+}
+
+#[test]
+fn a_stop_drops_all_steps_but_the_oldest() {
+    for (staleness, expected) in [(0, None), (4, Some(RoundId::train(2)))] {
+        let mut fixture = SchedulerFixture::one_worker(ahead(staleness));
+        assert_eq!(first_cancelled(fixture.send(Event::Stop)), expected);
+
+        fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+        fixture.step_is_learned(1);
+        assert_eq!(stopped_early(&fixture.commands), Some(true));
+    }
+}
+
 #[test]
 fn an_early_end_leaves_the_later_open_steps_untrained() {
     let mut fixture = SchedulerFixture::one_worker(ahead(4));
@@ -504,6 +523,7 @@ fn an_early_end_leaves_the_later_open_steps_untrained() {
         _ => None,
     });
     assert_eq!(Vec::from_iter(cancelled), [4, 4, 5, 5]);
+    assert_eq!(first_cancelled(&fixture.commands), Some(RoundId::train(3)));
 
     fixture.step_is_learned(2);
     assert_eq!(fixture.batch_sent(), None);

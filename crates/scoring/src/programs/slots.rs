@@ -37,6 +37,8 @@ pub(super) struct Job {
     pub(super) clock: ProgramClock,
     /// The number of completions, if the request is for a whole step.
     pub(super) batch: Option<usize>,
+    /// How long a process may go on with the job once `reply` is closed, before it is killed.
+    pub(super) grace: Duration,
     /// Receives one response for each completion.
     pub(super) reply: oneshot::Sender<Vec<ProgramResponse>>,
 }
@@ -138,9 +140,13 @@ async fn work(mut process: Process, pool: &PoolState) -> ControlFlow<()> {
             body: (job.request)(process.number),
             batch: job.batch,
         };
+        let cancelled = async {
+            job.reply.closed().await;
+            sleep(job.grace).await;
+        };
         let result = tokio::select! {
             result = request.send(&mut process, &pool.spec, &job.clock) => result,
-            () = job.reply.closed() => break,
+            () = cancelled => break,
         };
 
         let failure = match result {

@@ -251,3 +251,33 @@ async fn a_program_may_exit_after_each_reply_and_report_a_reason_and_metrics() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_cancelled_request_that_ends_soon_keeps_its_process_and_a_queued_one_is_never_sent() {
+    if !python_or_skip() {
+        return;
+    }
+    // The reward is the number of requests that the process has received.
+    let program = script("reward = count = globals().get('count', 0) + 1");
+    let (begun, mut has_begun) = tokio::sync::mpsc::unbounded_channel();
+    assert_eq!(
+        ask_for(&program, ask("")).await,
+        Ok(RewardScore::Scored(1.0))
+    );
+
+    let running = program.request(Box::new(move |_| {
+        begun.send(()).unwrap();
+        ask("")
+    }));
+    // This test's runtime has one thread, so the slot can't go on before the requests are dropped.
+    tokio::select! {
+        biased;
+        _ = has_begun.recv() => {}
+        _ = running => panic!("the request wasn't cancelled"),
+        _ = ask_for(&program, ask("")) => panic!("the requests were reordered"),
+    }
+    assert_eq!(
+        ask_for(&program, ask("")).await,
+        Ok(RewardScore::Scored(3.0))
+    );
+}
