@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::fixtures::Bench;
+use crate::fixtures::{Bench, judge::Judge};
 
 fn rollouts(bench: &Bench, arguments: &[&str]) -> Vec<Value> {
     let ended = bench.run(&[&["run", "rollouts"], arguments].concat());
@@ -69,6 +69,50 @@ fn advantages_follow_from_the_exported_rewards() {
                 assert!(one["prompt"].as_str().unwrap().contains(&question), "{one}");
             }
         }
+    }
+}
+
+/// Ranks the answers in the order in which they are shown.
+fn rank_in_order(question: &str) -> (u16, String) {
+    let numbers = (1..).take_while(|number| question.contains(&format!("\nAnswer {number}:")));
+    let numbers = Vec::from_iter(numbers.map(|number| number.to_string()));
+    (200, format!("Ranking: {}", numbers.join(" > ")))
+}
+
+#[test]
+fn replaced_groups_have_the_same_whole_rewards_in_the_metrics_and_the_export() {
+    let (bench, judge) = (Bench::new(), Judge::start(rank_in_order));
+    let rewards = format!(
+        "--set=reward=[{{kind='regex', pattern='a'}}, {{kind='length'}}, \
+         {{kind='judge', url='{}', criteria=['It is polite.'], compare='group'}}]",
+        judge.url
+    );
+    let options = [
+        &rewards,
+        "--set=run.steps=2",
+        "--set=algorithm.completions_per_prompt=2",
+        "--set=algorithm.max_resamples=2",
+    ];
+    bench.up("r", &options).finish().summary();
+    assert!(judge.asked().len() <= 2 * 8, "a replaced group was ranked");
+
+    let all = rollouts(&bench, &["r"]);
+    for step in bench.steps("r") {
+        assert!(step.groups_resampled > 0);
+        let own = Vec::from_iter(all.iter().filter(|one| one["step"] == step.step));
+        let mean = |pointer: &str| {
+            let values = own.iter().map(|one| number(one.pointer(pointer).unwrap()));
+            values.sum::<f64>() / own.len() as f64
+        };
+
+        let mut sum = 0.0;
+        for reward in &step.rewards {
+            assert!((mean(&format!("/rewards/{}", reward.name)) - reward.mean).abs() < 1e-9);
+            sum += reward.mean;
+        }
+        assert_eq!(step.rewards[2].mean, 0.5);
+        assert!((sum - step.reward_mean).abs() < 1e-9, "{step:?}");
+        assert!((mean("/reward") - step.reward_mean).abs() < 1e-9);
     }
 }
 

@@ -6,7 +6,7 @@ use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal};
 use tina_results::{
-    Comparison, Completion, Group, RewardValue,
+    Comparison, Completion, Group,
     advice::notes::SOLVED,
     answers::common_answer,
     measure::{Measure, is_graded_value},
@@ -265,9 +265,7 @@ pub(super) fn reward_records(groups: &[Group]) -> Vec<v1::RewardRecord> {
     let mut tallies = Vec::new();
     for (index, group) in groups.iter().enumerate() {
         let values = group.iter().flat_map(|one| &one.rewards);
-        // An LLM judge doesn't rank a replaced group, whose score therefore stays pending.
-        let is_pending = |reward: &RewardValue| reward.value.is_none() && reward.share.is_some();
-        for reward in values.filter(|reward| !reward.is_inapplicable && !is_pending(reward)) {
+        for reward in values.filter(|reward| !reward.is_inapplicable) {
             let tally = RewardTally::entry(&mut tallies, &reward.name);
             if let Some(score) = reward.value {
                 tally.add_score(index, score);
@@ -291,6 +289,7 @@ pub(super) mod tests {
     use std::path::Path;
 
     use tina_base::Version;
+    use tina_results::RewardValue;
 
     use super::*;
 

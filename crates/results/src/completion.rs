@@ -126,6 +126,13 @@ impl Completion {
         &self.wire.tokens
     }
 
+    /// Returns the weighted sum of all rewards, unless the completion is unscored or a group-level
+    /// reward is still pending.
+    pub fn total_reward(&self) -> Option<f64> {
+        let is_pending = self.rewards.iter().any(|reward| reward.share.is_some());
+        (self.judged && !is_pending).then_some(self.reward)
+    }
+
     pub fn is_truncated(&self) -> bool {
         self.wire.finish_reason() == v1::FinishReason::Length
     }

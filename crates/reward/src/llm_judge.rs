@@ -263,6 +263,9 @@ pub struct Ranking<'a> {
 }
 
 impl<'a> Ranking<'a> {
+    /// The reward of answers that are all equally good.
+    pub const TIE: f64 = 0.5;
+
     /// `completions` must not include their reasoning.
     pub fn new(completions: &[&'a str]) -> Self {
         let texts = || completions.iter().map(|text| text.trim());
@@ -280,7 +283,7 @@ impl<'a> Ranking<'a> {
 
     /// Returns the rewards for a group whose completions are all identical.
     pub fn all_equal(&self) -> Vec<f64> {
-        vec![0.5; self.places.len()]
+        vec![Self::TIE; self.places.len()]
     }
 
     /// Parses the judge's ranking into a reward for each completion, from 1 (best) to 0 (worst),

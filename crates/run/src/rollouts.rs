@@ -157,7 +157,8 @@ impl StepRollouts {
             reference: &prompt.reference,
             completion: &completion.text,
             truncated: completion.is_truncated(),
-            reward: completion.judged.then_some(completion.reward),
+            // A crash, or an earlier release, may have left the rewards of a replaced group pending.
+            reward: completion.total_reward(),
             rewards: rewards.clone().map(|one| (&*one.name, one.value)).collect(),
             metrics: rewards.flat_map(RewardValue::named_metrics).collect(),
             advantage: self.advantages.get(&id).copied().flatten(),

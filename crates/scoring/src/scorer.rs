@@ -3,7 +3,8 @@
 //! 1. [`Scorer::score`] scores each completion individually, as it arrives (`completions`). If a
 //!    reward needs a whole step (`whole_step`), the scheduler passes all of its completions at once.
 //! 2. [`Scorer::rank_group`] lets LLM judges rank a group once it is complete (`groups`).
-//! 3. [`Scorer::finish_round`] computes the remaining group-level rewards.
+//! 3. [`Scorer::finish_round`] computes the remaining group-level rewards. For the groups that dynamic
+//!    sampling replaced, [`Scorer::finish_replaced`] takes the place of steps 2 and 3.
 //!
 //! `configured` is a single reward, `program` runs its processes, and `input` is what they receive.
 //! `total` adds the rewards up, and `retry` computes a missing score again. `benchmark` replaces the

@@ -181,12 +181,16 @@ impl EventLoop {
             .add_step(&self.config, step, &update, &done.groups);
         self.write(JournalWrite::Update(step, update));
 
-        // The journal keeps the rewards for which these groups were replaced, so that a resume replaces them too.
-        (done.replaced, _) = self.scorer.finish_round(take(&mut done.replaced));
+        let (replaced, finished) = self.scorer.finish_replaced(take(&mut done.replaced));
+        done.replaced = replaced;
         done.record.max_tokens_limit = self.max_tokens_limit;
         let event = self.step_event(&done, &prompts);
         prompts.extend(self.prompts.for_groups(&done.replaced));
         self.reporter.record_step(done, &prompts, &self.scheduler);
+        // Until the step is recorded, a resume needs the rewards for which these groups were replaced.
+        if !finished.is_empty() {
+            self.write(JournalWrite::Rewards(finished));
+        }
         self.tell_caller(event);
         self.save_run();
 

@@ -7,10 +7,16 @@ use tina_data::Prompt;
 use tina_model_files::Tokenizer;
 use tina_reply::ParsedReply;
 use tina_results::{Completion, Group, RewardValue};
-use tina_reward::{PendingScore, llm_judge::JudgeTask};
+use tina_reward::{
+    PendingScore,
+    llm_judge::{JudgeTask, Ranking},
+};
 
 use super::{Scorer, input::plain_prompt};
 use crate::ScoringError;
+
+const NOT_RANKED: &str =
+    "dynamic sampling replaced the group, so it wasn't ranked and counts as a tie";
 
 impl Scorer {
     /// Computes the group-level rewards in place. They depend only on the per-completion results,
@@ -150,6 +156,31 @@ impl Scorer {
             }
         }
         (groups, changed)
+    }
+
+    /// Like [`Scorer::finish_round`], for the groups that dynamic sampling replaced. No judge is paid
+    /// to rank them. A tie stands in for the ranking, because every ranking has the same mean.
+    pub fn finish_replaced(&self, mut groups: Vec<Group>) -> (Vec<Group>, Vec<Arc<Completion>>) {
+        let mut changed = Vec::new();
+        for group in &mut groups {
+            if has_pending_rewards(group) {
+                for completion in group.iter_mut() {
+                    self.tie_rankings(Arc::make_mut(completion));
+                }
+                *group = self.finish_group(group);
+                changed.extend(group.iter().cloned());
+            }
+        }
+        (groups, changed)
+    }
+
+    fn tie_rankings(&self, completion: &mut Completion) {
+        for (rule, reward) in self.rules.iter().zip(&mut completion.rewards) {
+            if rule.judge().is_some() && reward.share.take().is_some() {
+                reward.value = Some(Ranking::TIE);
+                reward.reason = Some(NOT_RANKED.to_owned());
+            }
+        }
     }
 
     /// Returns a copy of the group with its group-level rewards and updated totals.
