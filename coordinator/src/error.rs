@@ -16,7 +16,7 @@ pub use crate::{
     replay::MissingInput,
     start::{
         devices::DeviceError,
-        fork::{ForkError, ForkRefusal, StepKind},
+        fork::{ForkError, ForkRefusal},
         given_adapters::UnusableAdapter,
         inputs::ChangedModel,
         overwrite::OverwriteError,

@@ -45,7 +45,7 @@ pub(crate) struct RecordedStep<'a> {
 impl RecordedStep<'_> {
     pub(crate) fn needs_teacher(&self) -> bool {
         let config = &self.stage.config;
-        config.has_teacher() && self.step > config.sft.steps
+        config.has_teacher() && config.stage(self.step).is_rl()
     }
 
     /// Earlier releases recorded neither SFT targets nor the constraints of single examples.

@@ -71,17 +71,17 @@ impl LearnerRun {
             return Ok(None);
         }
 
-        if self.version.step == train.sft_steps {
+        if self.version.step == train.stages.rl_start_version() {
             self.reference = Some(ReferenceAdapter::from_policy(&self.trainer)?);
         } else if self.reference.is_none() {
             // A fork has added the KL penalty to a run that had none.
-            let checkpoint =
-                self.checkpoints
-                    .at(train.sft_steps)
-                    .ok_or_else(|| LearnerError::NoReference {
-                        step: train.sft_steps,
-                        folder: self.checkpoints.folder().to_owned(),
-                    })?;
+            let checkpoint = self
+                .checkpoints
+                .at(train.stages.rl_start_version())
+                .ok_or_else(|| LearnerError::NoReference {
+                    step: train.stages.rl_start_version(),
+                    folder: self.checkpoints.folder().to_owned(),
+                })?;
             let reference = ReferenceAdapter::from_file(checkpoint.adapter, &self.model)?;
             self.reference = Some(reference);
         }

@@ -80,12 +80,13 @@ impl LearnerRun {
         let mut newest = checkpoints.newest(resume, &mut reasons)?;
         if let Some(checkpoint) = &newest
             && train.has_reference_adapter
-            && checkpoint.version.step > train.sft_steps
+            && train.stages.stage(checkpoint.version.step).is_rl()
             && checkpoint.reference.is_none()
-            && checkpoints.at(train.sft_steps).is_none()
+            && checkpoints.at(train.stages.rl_start_version()).is_none()
         {
             reasons.push("no checkpoint has the reference model of the KL penalty".to_owned());
-            newest = checkpoints.newest_until(train.sft_steps, resume, &mut reasons)?;
+            newest =
+                checkpoints.newest_until(train.stages.rl_start_version(), resume, &mut reasons)?;
         }
 
         let run = match newest {

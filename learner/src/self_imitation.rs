@@ -54,7 +54,7 @@ mod tests {
         settings.algorithm.self_imitation = 0.5;
         settings.algorithm.logprob_temperature = Some(1.0);
         let mut imitating = trainer(settings.clone());
-        settings.sft_steps = 1;
+        settings.stages.sft_steps = 1;
         let mut supervised = trainer(settings);
 
         let model = &imitating.trainer;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use tina_config::{
     AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, Reload,
-    RewardAggregation, RunConfig,
+    RewardAggregation, RunConfig, StageSchedule,
 };
 use tina_model::{BackendNeeds, BatchSizes, Dtype, LoraConfig, ModelSource};
 use tina_proto::v1::RunSpec;
@@ -40,8 +40,7 @@ pub struct TrainSettings {
     pub aggregation: Aggregation,
     /// The longest completion that is sampled, in tokens.
     pub max_completion_tokens: usize,
-    /// The number of supervised fine-tuning (SFT) steps at the start of the run.
-    pub sft_steps: u64,
+    pub stages: StageSchedule,
     pub last_step: u64,
     /// The number of steps between evaluations, or 0 if there are none during the run.
     pub eval_every: u64,
@@ -180,7 +179,7 @@ impl TrainSettings {
             advantage: algorithm.advantage.unwrap_or(usual_advantage),
             aggregation: recipe.aggregation,
             max_completion_tokens: max_tokens as usize,
-            sft_steps: config.sft.steps,
+            stages: config.stage_schedule(),
             last_step: config.run.steps,
             eval_every: config.eval.every,
             schedule_start,
@@ -211,7 +210,7 @@ impl TrainSettings {
     /// Returns the shortest checkpoint interval, in steps, that applies at `step`.
     pub(crate) fn checkpoint_every(&self, step: u64) -> u64 {
         let every = self.learner.checkpoint_every.unwrap_or(1);
-        if step < self.sft_steps {
+        if self.stages.stage_after(step).is_supervised() {
             every.max(SFT_CHECKPOINT_INTERVAL)
         } else {
             every
@@ -220,7 +219,7 @@ impl TrainSettings {
 
     /// Returns the tolerance of gradient filtering at `step`. RL steps use the exact gradient.
     pub(crate) fn gradient_filter(&self, step: u64) -> f32 {
-        if step < self.sft_steps {
+        if self.stages.stage_after(step).is_supervised() {
             self.sft_gradient_filter
         } else {
             0.0
@@ -254,7 +253,7 @@ impl TrainSettings {
 
     /// Returns the learning rate of an SFT step: a linear warm-up multiplied by a linear decay.
     fn sft_lr_at(&self, step: u64) -> f64 {
-        let progress = step as f64 / (self.sft_steps - 1).max(1) as f64;
+        let progress = step as f64 / (self.stages.sft_steps - 1).max(1) as f64;
         let ramp = (step + 1) as f64 / (self.sft_ramp_steps + 1) as f64;
         ramp.min(1.0) * self.sft_lr * (1.0 - (1.0 - self.sft_min_lr_ratio) * progress)
     }
@@ -374,7 +373,7 @@ memory_mb = 5
     #[test]
     fn the_sft_learning_rate_rises_during_its_ramp() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
-        (train.sft_steps, train.sft_ramp_steps) = (12, 3);
+        (train.stages.sft_steps, train.sft_ramp_steps) = (12, 3);
         train.schedule_start = 12;
         (train.sft_lr, train.sft_min_lr_ratio) = (1.0, 1.0);
         let rates = [0, 1, 2, 3, 11].map(|version| train.optimizer(version).lr());
@@ -384,7 +383,7 @@ memory_mb = 5
     #[test]
     fn sft_has_fewer_checkpoints() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
-        train.sft_steps = 12;
+        train.stages.sft_steps = 12;
         let mut saved = |every| {
             train.learner.checkpoint_every = Some(every);
             let is_saved = |step: &u64| step.is_multiple_of(train.checkpoint_every(*step));

@@ -74,7 +74,8 @@ impl LearnerRun {
 
     fn try_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepResult, LearnerError> {
         let started = Instant::now();
-        let outcome = if self.version.step < self.model.settings.train.sft_steps {
+        let stages = self.model.settings.train.stages;
+        let outcome = if stages.stage_after(self.version.step).is_supervised() {
             self.sft_step(batch, before)?
         } else {
             self.grpo_step(batch, before)?

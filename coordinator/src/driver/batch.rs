@@ -79,7 +79,7 @@ impl StepBatch<'_> {
 
     fn sampled_groups(&self) -> Vec<v1::TrainingGroup> {
         // SFT on the model's own completions (rejection sampling) trains only on the correct ones.
-        let is_sft = self.step <= self.config.sft.steps;
+        let is_sft = self.config.stage(self.step).is_supervised();
         let comparison = Comparison::new(self.config);
 
         let mut groups = Vec::new();

@@ -234,8 +234,7 @@ pub(super) fn plan(
 
     SchedulerPlan {
         steps: config.run.steps.min(stop_after.unwrap_or(u64::MAX)),
-        sft_steps: config.sft.steps,
-        offline_sft_steps: training.map_or(0, |training| training.sft_schedule.steps.len() as u64),
+        stages: config.stage_schedule(),
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
         prompt_tokens: prefill_tokens(&first_prompts(prepared)),

@@ -94,7 +94,7 @@ impl Exploration {
 }
 
 fn is_active(config: &RunConfig, step: u64) -> bool {
-    config.explores() && step > config.sft.steps
+    config.explores() && config.stage(step).is_rl()
 }
 
 fn window_steps(config: &RunConfig) -> u64 {

@@ -1,10 +1,10 @@
 //! Checks that a config can continue another run from one of its steps, and finds what it changes.
 //! Nothing is written until all checks have passed.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
 
 use tina_base::RoundId;
-use tina_config::{Artifact, ExampleSource, Mutability, RunConfig, SettingChange};
+use tina_config::{Artifact, Mutability, RunConfig, SettingChange, TrainingStage};
 use tina_data::PromptFrame;
 use tina_run::{
     folder::{ADAPTERS, JOURNAL_FILE},
@@ -47,11 +47,11 @@ pub enum ForkRefusal {
         "step {step} was {was} (sft.steps = {sft_steps}), and this config would make it {is}. Restore \
          the keys of [sft], or fork from before that step"
     )]
-    OtherStepKind {
+    OtherTrainingStage {
         step: u64,
         sft_steps: u64,
-        was: StepKind,
-        is: StepKind,
+        was: TrainingStage,
+        is: TrainingStage,
     },
     #[error(
         "run.steps is {steps}, but it counts the inherited steps too; set it above {inherited}"
@@ -81,35 +81,6 @@ fn list_changes(settings: &[SettingChange], input: Option<&ChangedInput>) -> Str
     let mut lines: Vec<String> = settings.iter().map(ToString::to_string).collect();
     lines.extend(input.map(ToString::to_string));
     lines.join("\n  ")
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StepKind {
-    Rl,
-    SftOnCompletions,
-    SftOnDataset,
-}
-
-impl StepKind {
-    fn new(config: &RunConfig, step: u64) -> Self {
-        if step > config.sft.steps {
-            Self::Rl
-        } else if config.sft.from == ExampleSource::Own {
-            Self::SftOnCompletions
-        } else {
-            Self::SftOnDataset
-        }
-    }
-}
-
-impl fmt::Display for StepKind {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
-            Self::Rl => "an RL step",
-            Self::SftOnCompletions => "an SFT step on the model's own completions",
-            Self::SftOnDataset => "an SFT step on the dataset's answers",
-        })
-    }
 }
 
 pub(crate) struct Fork {
@@ -165,10 +136,10 @@ impl<'a> Parent<'a> {
 
         for step in 1..=self.source.step {
             let earlier = self.config_of(step);
-            let was = StepKind::new(earlier, step);
-            let is = StepKind::new(config, step);
+            let was = earlier.stage(step);
+            let is = config.stage(step);
             if was != is {
-                return Err(self.refusal(ForkRefusal::OtherStepKind {
+                return Err(self.refusal(ForkRefusal::OtherTrainingStage {
                     step,
                     sft_steps: earlier.sft.steps,
                     was,

@@ -21,7 +21,7 @@
 //! - `aliases`: the older names of sections and keys. `run_reference`: the syntax `RUN@ADAPTER`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
-//! - `programs`: the files of reward programs and environments.
+//! - `programs`: the files of reward programs and environments. `stages`: which steps are SFT, and which RL.
 //! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
 //!   decoding.
 
@@ -46,6 +46,7 @@ mod rewards;
 mod rules;
 mod run_reference;
 mod sections;
+mod stages;
 #[cfg(test)]
 mod tests;
 mod unset;
@@ -77,6 +78,7 @@ pub use sections::{
     RolloutSection, RunSection, SamplingSection, SftSection, SourceSection, SweepSection,
     TeacherSection, Tracker, WorkerSection,
 };
+pub use stages::{SftTargets, StageSchedule, TrainingStage};
 use tina_base::{
     Role,
     token::{TokenError, read_token},
@@ -470,8 +472,7 @@ impl RunConfig {
     /// Returns whether `step` (counted from 1) is an SFT step whose targets are known in advance,
     /// so that it needs no rollouts.
     pub fn is_offline_sft_step(&self, step: u64) -> bool {
-        let are_there = self.sft.from == ExampleSource::Answers || self.data.pass_rate.is_some();
-        step <= self.sft.steps && are_there
+        self.stage_schedule().is_offline(step)
     }
 
     /// Returns the number of steps at the start of the run that train on `sft.source`.

@@ -29,7 +29,7 @@ pub fn find(step: &StepRecord, config: Option<&RunConfig>) -> Vec<String> {
         fields.extend(OF_SAMPLING);
     }
 
-    let is_sft = config.is_some_and(|config| step.step <= config.sft.steps);
+    let is_sft = config.is_some_and(|config| config.stage(step.step).is_supervised());
     let is_rl_update = has_completions(step) && !is_sft && learner.tokens_trained > 0;
     for (field, value) in sampler_comparisons(&mut learner) {
         if is_sft || !is_rl_update && *value == 0.0 {

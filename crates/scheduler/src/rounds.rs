@@ -150,7 +150,7 @@ impl Scheduler {
             return false;
         }
         self.next_round().is_some_and(|id| {
-            id.purpose() == Purpose::Train && id.step() <= self.plan.offline_sft_steps
+            id.purpose() == Purpose::Train && self.plan.stages.is_offline(id.step())
         })
     }
 
@@ -172,7 +172,7 @@ impl Scheduler {
         }
 
         let eval_is_due = self.done.eval_is_due(&self.plan);
-        if id.step() <= self.plan.offline_sft_steps {
+        if self.plan.stages.is_offline(id.step()) {
             // SFT steps on existing targets need no worker.
             return !eval_is_due;
         }

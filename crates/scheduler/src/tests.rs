@@ -9,6 +9,7 @@ mod progress;
 use std::sync::Arc;
 
 use tina_base::RoundId;
+use tina_config::{SftTargets, StageSchedule};
 use tina_proto::v1;
 use tina_results::{Comparison, Completion};
 
@@ -25,8 +26,7 @@ pub(super) fn version(step: u64) -> Version {
 
 pub(super) fn plan() -> SchedulerPlan {
     SchedulerPlan {
-        sft_steps: 0,
-        offline_sft_steps: 0,
+        stages: StageSchedule::default(),
         steps: 2,
         groups_per_step: 2,
         samples_per_group: 4,

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tina_base::{GroupId, Purpose, RoundId, SampleId, Version, device::DeviceName};
+use tina_config::StageSchedule;
 use tina_proto::v1;
 use tina_results::{Comparison, Completion, Group};
 
@@ -12,10 +13,7 @@ use crate::address::{Address, StreamId};
 #[derive(Clone, Debug, Default)]
 pub struct SchedulerPlan {
     pub steps: u64,
-    /// The number of SFT steps before RL begins.
-    pub sft_steps: u64,
-    /// The number of those that train on existing targets. Nothing is sampled for them.
-    pub offline_sft_steps: u64,
+    pub stages: StageSchedule,
     pub groups_per_step: u32,
     pub samples_per_group: u32,
     /// The mean number of tokens to prefill for a prompt, without the prefix that all prompts share.
@@ -103,17 +101,17 @@ impl SchedulerPlan {
     pub(crate) fn oldest_version(&self, step: u64) -> u64 {
         let base = step.saturating_sub(1);
         let oldest = base.saturating_sub(self.max_staleness);
-        if step <= self.offline_sft_steps {
+        if self.stages.is_offline(step) {
             base
-        } else if step > self.sft_steps {
-            oldest.max(self.sft_steps)
+        } else if self.stages.stage(step).is_rl() {
+            oldest.max(self.stages.rl_start_version())
         } else {
             oldest
         }
     }
 
     pub fn groups_of(&self, step: u64) -> u32 {
-        if step <= self.offline_sft_steps {
+        if self.stages.is_offline(step) {
             0
         } else {
             self.groups_per_step

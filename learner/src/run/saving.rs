@@ -42,7 +42,7 @@ impl LearnerRun {
         let step = self.version.step;
         let train = &self.model.settings.train;
         let is_on_interval = step.is_multiple_of(train.checkpoint_every(step));
-        if step == train.sft_steps {
+        if step == train.stages.rl_start_version() {
             return true;
         }
         if train.learner.checkpoint_every.is_some() {
@@ -94,7 +94,7 @@ impl LearnerRun {
             store: self.checkpoints.clone(),
             retention: Retention {
                 count: train.learner.keep_checkpoints as usize,
-                end_of_sft: train.sft_steps,
+                end_of_sft: train.stages.rl_start_version(),
             },
             recorded_step: self.recorded_step,
         }))
@@ -121,7 +121,7 @@ mod tests {
         let mut settings = testing::settings();
         // A checkpoint then has 5.7 MB, which gives an interval of 11 seconds.
         settings.lora.rank = 512;
-        settings.sft_steps = 2;
+        settings.stages.sft_steps = 2;
         settings.last_step = 100;
         settings.eval_every = 0;
         let mut run = testing::trainer(settings);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use candle_core::{Device, Tensor};
+use tina_config::StageSchedule;
 use tina_model::{Adapter, Decoder, Distribution};
 use tina_trainer::{Trainer, TrainerOptions, loss::Aggregation};
 
@@ -280,7 +281,7 @@ fn adapter_after_cuts(optimizer: tina_config::OptimizerName) -> Arc<Vec<u8>> {
 #[test]
 fn held_out_examples_are_measured_after_the_step_and_not_trained_on() {
     let mut settings = settings();
-    settings.sft_steps = 2;
+    settings.stages.sft_steps = 2;
     let (mut plain, mut measured) = (trainer(settings.clone()), trainer(settings));
     let mut batch = batch_for(&plain);
     let held_out = batch.groups.split_off(1);
@@ -311,7 +312,10 @@ fn held_out_examples_are_measured_after_the_step_and_not_trained_on() {
 fn an_rl_step_above_the_limit_on_the_policy_change_is_scaled_down_to_it() {
     let change_and_lr = |sft_steps, limit| {
         let mut settings = TrainSettings {
-            sft_steps,
+            stages: StageSchedule {
+                sft_steps,
+                ..StageSchedule::default()
+            },
             ..settings()
         };
         settings.learner.lr = Some(1e-4);
@@ -338,7 +342,10 @@ fn an_rl_step_above_the_limit_on_the_policy_change_is_scaled_down_to_it() {
 fn gradient_filtering_changes_sft_steps_and_no_others() {
     let version_after_step = |sft_steps, sft_gradient_filter| {
         let mut trainer = trainer(TrainSettings {
-            sft_steps,
+            stages: StageSchedule {
+                sft_steps,
+                ..StageSchedule::default()
+            },
             sft_gradient_filter,
             ..settings()
         });
@@ -353,7 +360,7 @@ fn gradient_filtering_changes_sft_steps_and_no_others() {
 #[test]
 fn sft_minimises_the_cross_entropy_of_its_examples() {
     let mut settings = settings();
-    settings.sft_steps = 1;
+    settings.stages.sft_steps = 1;
     // SFT runs either on the model's own correct completions, or on one reference answer per
     // prompt.
     for given in [false, true] {

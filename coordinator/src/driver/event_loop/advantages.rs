@@ -11,7 +11,7 @@ use super::{EventLoop, TaskResult};
 impl EventLoop {
     /// Returns the user's function if it applies to `step`. SFT has no advantages.
     pub(super) fn advantage_function_of(&self, step: u64) -> Option<AdvantageFunction> {
-        if step <= self.config.sft.steps {
+        if self.config.stage(step).is_supervised() {
             return None;
         }
         self.advantage_function.clone()

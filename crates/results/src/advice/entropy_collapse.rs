@@ -25,7 +25,7 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
         return None;
     }
 
-    let is_rl = |step: &StepRecord| step.step > config.sft.steps && has_completions(step);
+    let is_rl = |step: &StepRecord| config.stage(step.step).is_rl() && has_completions(step);
     let steps = &history.steps[history.steps.iter().position(is_rl)?..];
     let size = history.recent.len().min(steps.len() / 2).max(1);
     let first = entropy(&steps[..size])?;

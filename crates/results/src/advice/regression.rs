@@ -33,7 +33,7 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
     };
     let best = best_step(evals).and_then(at)?;
     let end_of_sft = config.and_then(RunConfig::end_of_sft);
-    let is_in_sft = config.is_some_and(|config| last.step <= config.sft.steps);
+    let is_in_sft = config.is_some_and(|config| config.stage(last.step).is_supervised());
     let prevention = if is_in_sft {
         "a smaller sft.lr helps to prevent this"
     } else {

@@ -44,7 +44,7 @@ impl Rescue<'_> {
     /// Returns the advice to go back to before a collapse, with a lower learning rate.
     pub(crate) fn with_lower_rate(&self) -> String {
         let newest = self.steps.last().map_or(0, |record| record.step);
-        if newest <= self.config.sft.steps {
+        if self.config.stage(newest).is_supervised() {
             let step = best_step(self.evals).filter(|best| *best < newest);
             return self.with_lower_rate_from(step.unwrap_or(0));
         }
@@ -52,7 +52,12 @@ impl Rescue<'_> {
     }
 
     pub(crate) fn with_lower_rate_from(&self, step: u64) -> String {
-        if step < self.config.sft.steps {
+        if self
+            .config
+            .stage_schedule()
+            .stage_after(step)
+            .is_supervised()
+        {
             let rate = MAX_FACTOR * self.config.sft_lr();
             return self.fork(step, format!("sft.lr={rate:.0e}"));
         }

@@ -45,7 +45,7 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
     for step in history
         .steps
         .iter()
-        .filter(|step| step.step > config.sft.steps)
+        .filter(|step| config.stage(step.step).is_rl())
     {
         let learner = step.learner.unwrap_or_default();
         // A KL penalty alone hardly changes the policy at any learning rate.
@@ -76,7 +76,7 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
 pub(super) fn logprob_mismatch(history: &History<'_>) -> Option<Note> {
     let config = history.config?;
     let mismatch = history.mean(|step| {
-        let is_rl = step.step > config.sft.steps;
+        let is_rl = config.stage(step.step).is_rl();
         let update = step
             .learner
             .filter(|learner| is_rl && learner.tokens_trained > 0);

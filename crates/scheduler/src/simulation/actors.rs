@@ -434,8 +434,8 @@ impl Simulation {
             (plan.groups_of(version.step + 1) * plan.samples_per_group) as usize
         );
         let mut oldest = version.step.saturating_sub(plan.max_staleness);
-        if version.step >= plan.sft_steps {
-            oldest = oldest.max(plan.sft_steps);
+        if version.step >= plan.stages.sft_steps {
+            oldest = oldest.max(plan.stages.sft_steps);
         }
         for scored in batch {
             let sampled = scored.versions();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use tina_base::{RoundId, SampleId, Version, digest::Sha256};
+use tina_config::{SftTargets, StageSchedule};
 
 use crate::types::{PromptKey, SchedulerPlan};
 
@@ -70,15 +71,20 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         settings_since: None,
         episodes: false,
         probe_tolerance: 0.1,
-        sft_steps: 0,
-        offline_sft_steps: rng.random_range(0..3),
+        stages: StageSchedule::default(),
     };
     // Without steps on existing targets, some runs begin with SFT on their own samples.
-    let sft_steps = match plan.offline_sft_steps {
-        0 => plan.steps % 3,
-        steps => steps,
+    let stages = match rng.random_range(0..3) {
+        0 => StageSchedule {
+            sft_steps: plan.steps % 3,
+            targets: SftTargets::SampledCompletions,
+        },
+        sft_steps => StageSchedule {
+            sft_steps,
+            targets: SftTargets::Dataset,
+        },
     };
-    SchedulerPlan { sft_steps, ..plan }
+    SchedulerPlan { stages, ..plan }
 }
 
 /// Returns the scheduler settings for a standalone evaluation, which has a fixed list of adapters
@@ -92,8 +98,7 @@ fn evaluation(plan: SchedulerPlan) -> SchedulerPlan {
         eval_examples: plan.eval_examples + 1,
         eval_every: 1,
         max_staleness: 0,
-        sft_steps: 0,
-        offline_sft_steps: 0,
+        stages: StageSchedule::default(),
         fixed_policies: (0..=plan.steps).map(version).collect(),
         ..plan
     }

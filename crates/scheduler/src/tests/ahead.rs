@@ -109,7 +109,10 @@ fn as_many_steps_are_sampled_ahead_as_the_staleness_allows() {
 #[test]
 fn rl_is_sampled_only_once_sft_has_ended() {
     let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
-        sft_steps: 2,
+        stages: StageSchedule {
+            sft_steps: 2,
+            targets: SftTargets::SampledCompletions,
+        },
         ..ahead(3)
     });
     assert_eq!(fixture.steps_handed(), [1, 2]);
@@ -129,8 +132,10 @@ fn rl_is_sampled_only_once_sft_has_ended() {
 #[test]
 fn workers_load_no_adapter_during_sft_on_existing_targets() {
     let mut fixture = SchedulerFixture::new(SchedulerPlan {
-        sft_steps: 3,
-        offline_sft_steps: 3,
+        stages: StageSchedule {
+            sft_steps: 3,
+            targets: SftTargets::Dataset,
+        },
         ..ahead(4)
     });
     let is_load = |command: &Command| matches!(command, Command::LoadAdapter { .. });

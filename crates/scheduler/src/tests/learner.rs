@@ -185,7 +185,10 @@ fn nothing_is_replayed_on_another_initial_adapter() {
 #[test]
 fn steps_that_learn_from_given_answers_need_no_worker() {
     let mut fixture = SchedulerFixture::new(SchedulerPlan {
-        offline_sft_steps: 1,
+        stages: StageSchedule {
+            sft_steps: 1,
+            targets: SftTargets::Dataset,
+        },
         eval_after: false,
         ..plan()
     });
