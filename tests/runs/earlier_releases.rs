@@ -20,13 +20,17 @@ use crate::fixtures::{Bench, tina};
 
 /// The commits whose files were recorded. a161531 precedes the first release, and has journal version 3.
 /// No files were recorded for the releases 344026d and bea0253. They wrote the same format versions as 1bca4a3c.
-const RELEASES: [&str; 6] = [
-    "a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406",
+const RELEASES: [&str; 7] = [
+    "a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406", "f375c287",
 ];
 /// The releases that had `run.store` and the Tinker API.
-const WITH_STORES: [&str; 5] = ["b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406"];
+const WITH_STORES: [&str; 6] = [
+    "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406", "f375c287",
+];
 /// The releases whose runs have copies of their chat template and held-out examples.
-const WITH_RECORDS: [&str; 2] = ["1c886022", "96bbb406"];
+const WITH_RECORDS: [&str; 3] = ["1c886022", "96bbb406", "f375c287"];
+/// The releases with a recorded fork, and a pipeline that was killed.
+const WITH_FORKS: [&str; 2] = ["96bbb406", "f375c287"];
 
 /// A temporary copy of the files that an earlier release wrote.
 struct Stored(tempfile::TempDir);
@@ -250,7 +254,12 @@ fn a_run_that_was_killed_under_any_release_is_resumed_to_its_end() {
 
 #[test]
 fn a_pipeline_that_was_killed_keeps_the_completions_of_its_open_steps() {
-    let stored = Stored::of("96bbb406");
+    for release in WITH_FORKS {
+        check_killed_pipeline(&Stored::of(release));
+    }
+}
+
+fn check_killed_pipeline(stored: &Stored) {
     let query = |sql: &str| -> Vec<Vec<u8>> {
         let journal =
             rusqlite::Connection::open(stored.0.path().join("runs/pipelined/run.db")).unwrap();
@@ -283,13 +292,30 @@ fn a_pipeline_that_was_killed_keeps_the_completions_of_its_open_steps() {
 
 #[test]
 fn a_fork_of_a_release_is_resumed_and_forked_again() {
-    let stored = Stored::of("96bbb406");
-    let up = ["up", "run.toml", "--json", "--set", "run.steps=6"];
-    for more in [
-        &["--from", "forked@3", "--set", "run.name=again"][..],
-        &["--resume", "--set", "run.name=forked"],
-    ] {
-        assert_eq!(stored.json(&[&up[..], more].concat())["steps"], 6);
+    for release in WITH_FORKS {
+        let stored = Stored::of(release);
+        let up = ["up", "run.toml", "--json", "--set", "run.steps=6"];
+        for more in [
+            &["--from", "forked@3", "--set", "run.name=again"][..],
+            &["--resume", "--set", "run.name=forked"],
+        ] {
+            assert_eq!(stored.json(&[&up[..], more].concat())["steps"], 6);
+        }
+    }
+}
+
+/// Each run was stopped after two of its four steps.
+#[test]
+fn sft_exploration_and_distillation_of_a_release_are_resumed_and_forked() {
+    let stored = Stored::of("f375c287");
+    for run in ["sft", "exploring", "distilled"] {
+        let config = format!("{run}.toml");
+        let from = format!("{run}@1");
+        for flags in [&["--resume"][..], &["--from", &from]] {
+            let summary = stored.json(&[&["up", &config, "--json"], flags].concat());
+            assert_eq!(summary["steps"], 4, "{run} {flags:?}");
+        }
+        stored.run(&["export", run, "--to", &format!("merged-{run}")]);
     }
 }
 
@@ -418,6 +444,7 @@ fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
     check_improvement(&Stored::of("1425f176"));
     check_improvement(&Stored::of("1c886022"));
     check_improvement(&Stored::of("96bbb406"));
+    check_improvement(&Stored::of("f375c287"));
 }
 
 fn check_improvement(stored: &Stored) {

@@ -3,8 +3,10 @@
 
 Run it with the release's own binary and an empty folder, once a release. It leaves a tiny model, problems and a
 config; a run that ended, with an evaluation; one that was killed in the middle of a step; one that is in `run.store`
-alone; one that `tina improve` has changed; a pipelined one that was killed with open steps; a fork; and a checkpoint of
-the Tinker API.
+alone; one that `tina improve` has changed; a pipelined one that was killed with open steps; a fork; runs of SFT,
+exploration and distillation that were stopped halfway; and a checkpoint of the Tinker API.
+
+The files contain the folder's absolute path, so record in a neutral place such as /tmp/project, and move them.
 """
 
 import json
@@ -54,6 +56,16 @@ pattern = "[a-d]"
 [cluster]
 listen = "127.0.0.1:0"
 """
+
+REWARD = '[[reward]]\nkind = "regex"\npattern = "[a-d]"\n'
+
+# The SFT run and the distilled one name no reward, so the release derives one.
+METHODS = {
+    "sft": "[sft]\nsteps = 4\n",
+    "exploring": REWARD,
+    "distilled": '[teacher]\nadapter = "runs/ended/adapters/000004"\n',
+}
+EXPLORATION = "[algorithm]\nself_imitation = 1.0\nentropy_bonus = 0.1\n"
 
 
 def write_model(folder: Path) -> None:
@@ -211,6 +223,16 @@ def improve(tina: str, run: Path) -> None:
     subprocess.run([tina, "improve", str(run), "--rounds", "50", "--tolerance", "4"], check=True)
 
 
+def record_methods(tina: str, folder: Path) -> None:
+    """Leaves a config for each of `METHODS`, and its run after two of four steps."""
+    for name, section in METHODS.items():
+        config = CONFIG.replace('name = "ended"', f'name = "{name}"\nsteps = 4').replace(REWARD, section)
+        if name == "exploring":
+            config = config.replace("[algorithm]\n", EXPLORATION)
+        (folder / f"{name}.toml").write_text(config)
+        subprocess.run([tina, "up", f"{name}.toml", "--stop-after", "2"], check=True)
+
+
 def main() -> None:
     tina, folder = str(Path(sys.argv[1]).resolve()), Path(sys.argv[2]).resolve()
     requests = Path(__file__).resolve().parent.parent / "tinker/train_and_sample.jsonl"
@@ -240,6 +262,7 @@ def main() -> None:
     teachable = ["--set", "learner.lr=0.005", "--set", "lora.target_modules=['v_proj', 'up_proj', 'down_proj']"]
     subprocess.run([*up, "run.steps=4", "--set", "run.name=improved", *teachable], check=True)
     improve(tina, folder / "runs/improved")
+    record_methods(tina, folder)
 
     server = TinkerServer(tina)
     server.replay(requests)
