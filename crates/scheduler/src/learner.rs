@@ -15,6 +15,7 @@ use tina_proto::v1;
 use crate::{
     Address, Command, Scheduler, StepDone, StreamId,
     direct::device_name,
+    numerics::Numerics,
     policy::{Policy, Probe},
     rounds::round::Round,
     workers::{
@@ -325,7 +326,7 @@ impl Scheduler {
         let probe = probe.map(|logprobs| Probe {
             whose: "the learner".to_owned(),
             logprobs,
-            numerics: device().map_or_else(String::new, |device| device.numerics.clone()),
+            numerics: Numerics::from_device(device()),
         });
         let earlier = self.policy.replace(Policy {
             version,

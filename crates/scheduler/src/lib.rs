@@ -15,7 +15,7 @@
 //! - `learner` has the learner and its batch, resuming and replaying. `fixed_policies` replaces it in
 //!   a standalone evaluation.
 //! - `policy` has the policy version to sample with, and the log-prob check that verifies weight sync.
-//!   `direct` schedules weight sync over NCCL.
+//!   `numerics` says when those must be equal, and `direct` schedules weight sync over NCCL.
 //! - `ending` decides what a pause, a stop or an early end means for the open steps.
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
 //! - `deadlines` enforces timeouts, `timeline` records where the time goes, and `snapshot` builds
@@ -33,6 +33,7 @@ mod fixed_policies;
 #[cfg(test)]
 mod layout_simulation;
 mod learner;
+mod numerics;
 mod pacing;
 mod policy;
 mod rounds;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tina_base::Version;
 
 use super::workers::Worker;
-use crate::workers::probe_history::ProbeResult;
+use crate::{numerics::Numerics, workers::probe_history::ProbeResult};
 
 /// The adapter that workers have to sample with, and the log-probs that they must compute with it.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct Probe {
     /// The name of the worker or learner that computed the log-probs, for use in messages.
     pub(super) whose: String,
     pub(super) logprobs: Vec<f32>,
-    pub(super) numerics: String,
+    pub(super) numerics: Numerics,
 }
 
 /// Why a worker's probe shows that it doesn't sample from the current policy.
@@ -49,7 +49,7 @@ pub(super) enum WeightSyncError {
         version: Version,
         /// The largest difference, or `None` if the log-probs can't be compared.
         difference: Option<f32>,
-        numerics: String,
+        numerics: Numerics,
         expected: Box<Probe>,
     },
     #[error(
@@ -108,12 +108,12 @@ impl Policy {
             self.probe = Some(Probe {
                 whose: format!("worker {}", worker.id),
                 logprobs: logprobs.to_vec(),
-                numerics: numerics.to_owned(),
+                numerics,
             });
             return Ok(0.0);
         };
 
-        let exact = numerics == probe.numerics && numerics.starts_with("cpu");
+        let exact = numerics.is_bit_identical_to(&probe.numerics);
         let allowed = if exact { 0.0 } else { tolerance };
         let largest = differences(&probe.logprobs, logprobs).map(|all| all.fold(0.0, f32::max));
         match largest {
@@ -121,7 +121,7 @@ impl Policy {
             difference => Err(WeightSyncError::Mismatch {
                 version,
                 difference,
-                numerics: numerics.to_owned(),
+                numerics,
                 expected: Box::new(probe.clone()),
             }),
         }
@@ -140,7 +140,7 @@ impl Policy {
     /// run on CPUs but use different floating-point arithmetic.
     pub(super) fn numerics_warning(&self, worker: &Worker) -> Option<String> {
         let (numerics, probe) = (worker.numerics(), self.probe.as_ref()?);
-        let cpus = numerics.starts_with("cpu") && probe.numerics.starts_with("cpu");
+        let cpus = numerics.is_cpu() && probe.numerics.is_cpu();
         (cpus && numerics != probe.numerics).then(|| {
             format!(
                 "worker {} computes in {numerics}, but {} computes in {}: their samples differ by rounding, so the \

@@ -26,6 +26,7 @@ use tina_proto::v1::{self, SpanKind};
 use crate::{
     Address, Command, Scheduler, StreamId,
     dispatch::speed::{Speed, cost_from_probe},
+    numerics::Numerics,
     workers::{
         activity::Activity,
         health::Health,
@@ -200,9 +201,8 @@ impl Worker {
         self.activity.loading.set(None, now);
     }
 
-    pub(super) fn numerics(&self) -> &str {
-        let device = self.device.as_ref();
-        device.map_or("", |device| &device.numerics)
+    pub(super) fn numerics(&self) -> Numerics {
+        Numerics::from_device(self.device.as_ref())
     }
 }
 

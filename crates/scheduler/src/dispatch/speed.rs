@@ -87,7 +87,7 @@ impl Scheduler {
     pub(crate) fn measure_lengths(&self, round: &Round) -> Lengths {
         // Only CPUs share rows between completions. A batch of episodes has whole conversations,
         // whereas the lengths are those of single model calls.
-        let is_cpu = |worker: &Worker| worker.numerics().starts_with("cpu");
+        let is_cpu = |worker: &Worker| worker.numerics().is_cpu();
         if self.plan.episodes || !self.workers.usable().all(is_cpu) {
             return round.lengths;
         }
