@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -32,6 +33,21 @@ try:
 except KeyboardInterrupt:
     trainer.save_model()
     sys.exit(7)
+"""
+
+KILLED_SCRIPT = """
+import sys
+from tina_rl import GRPOConfig, GRPOTrainer, LoraConfig
+
+def reward(completion_ids, trainer_state, **kwargs):
+    if trainer_state.global_step == 3:
+        print("waiting", flush=True)
+        input()
+    return [sum(ids) % 5 for ids in completion_ids]
+
+tina = {"cluster.page_port": 0, "run.keep_every": 1}
+args = GRPOConfig(sys.argv[2], max_steps=9, max_completion_length=4, use_cpu=True, tina=tina)
+GRPOTrainer(sys.argv[1], reward, args, [{"prompt": "a"}], peft_config=LoraConfig()).train()
 """
 
 
@@ -65,3 +81,30 @@ def test_the_run_ends_when_its_caller_is_killed(script, tmp_path):
     status = status_after_exit(tmp_path / "tina-runs/1")
     assert (status["step"], status["error"]) == (2, "")
     assert not (tmp_path / "tina-runs/1/coordinator.addr").exists()
+
+
+def kill_descendants(parent: int) -> None:
+    for file in Path(f"/proc/{parent}/task").glob("*/children"):
+        for child in map(int, file.read_text().split()):
+            os.kill(child, signal.SIGSTOP)
+            kill_descendants(child)
+            os.kill(child, signal.SIGKILL)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the binary is found through /proc")
+def test_a_killed_binary_leaves_no_checkpoint_with_an_older_adapter(model: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", KILLED_SCRIPT, model, str(tmp_path)]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
+        assert process.stdout
+        assert "waiting\n" in process.stdout
+        kill_descendants(process.pid)
+        # A large adapter isn't written after every step.
+        latest = tmp_path / "tina-runs/1/adapters/latest"
+        latest.unlink()
+        latest.symlink_to("000001")
+        output = "".join(process.communicate("\n"))
+
+    assert not list(tmp_path.glob("checkpoint-*"))
+    assert "the adapter of step 3 is not on disk" in output
+    assert "have the weights of step 1" in output

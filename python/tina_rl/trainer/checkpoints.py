@@ -13,6 +13,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from tina_rl._binary import UnsupportedError
@@ -34,7 +35,7 @@ def new_run_dir(output_dir: Path) -> Path:
 def run_dir_to_resume(output_dir: Path, checkpoint: bool | str | Path) -> Path:
     """Finds the run of a checkpoint, or the latest run if `checkpoint` is `True`."""
     if isinstance(checkpoint, bool) or str(checkpoint).lower() == "true":
-        trained = [run for run in _runs(output_dir) if latest_adapter(run)]
+        trained = [run for run in _runs(output_dir) if any(run.glob("adapters/[0-9]*"))]
         if not trained:
             raise ValueError(f"there is no run to resume in {output_dir}; call train() without resume_from_checkpoint")
         return max(trained, key=_number)
@@ -78,9 +79,20 @@ def adapter_in(checkpoint: Path) -> Path:
     return merged if merged.is_dir() else checkpoint
 
 
-def latest_adapter(run_dir: Path) -> Path | None:
+@dataclass(frozen=True)
+class SavedAdapter:
+    folder: Path
+    # An adapter of `tina improve` has no step.
+    step: int | None
+
+
+def latest_adapter(run_dir: Path) -> SavedAdapter | None:
+    """Returns the newest adapter on disk. If the binary was killed, the run may have trained more steps."""
     link = run_dir / "adapters" / "latest"
-    return link.resolve() if link.exists() else None
+    if not link.exists():
+        return None
+    folder = link.resolve()
+    return SavedAdapter(folder, int(folder.name) if folder.name.isdecimal() else None)
 
 
 def create_checkpoint_dir(run_dir: Path, step: int) -> Path:

@@ -37,11 +37,13 @@ class TrainingLoop:
         self._losses: list[float] = []
         self._has_learned = False
         self._steps_without_signal = 0
+        # The policy has the adapter of `_adapter_step`, which was the newest one on disk after `_synced_step`.
         self._synced_step = 0
+        self._adapter_step = 0
         self._saved_step = 0
 
     def train(self, earlier: TrainerState | None) -> dict[str, float]:
-        """Trains to the end. However it ends, the script's model has the last adapter afterwards."""
+        """Trains to the end. However it ends, the script's model has the newest saved adapter afterwards."""
         started = time.monotonic()
         try:
             self._has_learned = self.run.step > 0
@@ -66,13 +68,22 @@ class TrainingLoop:
         }
 
     def sync_adapter(self) -> None:
-        """Gives the policy, and with it the script's model object, the adapter of the last step."""
+        """Gives the policy, and with it the script's model object, the adapter of the last step, or warns."""
         if self._synced_step == self.run.step:
             return
         self.run.wait_for_adapter()
         if adapter := checkpoints.latest_adapter(self._run_dir):
-            self._trainer.policy.set_adapter(adapter, self.files)
-            self._synced_step = self.run.step
+            self._trainer.policy.set_adapter(adapter.folder, self.files)
+            self._adapter_step = self.run.step if adapter.step is None else adapter.step
+        self._synced_step = self.run.step
+
+        if self._adapter_step != self.run.step:
+            updates = self._schedule.updates_per_step
+            notify(
+                f"warning: the adapter of step {self.run.step * updates} is not on disk, so that step gets no "
+                f"checkpoint, and the model and save_model() have the weights of step {self._adapter_step * updates}. "
+                "No step is lost: train(resume_from_checkpoint=True) rebuilds the adapter"
+            )
 
     def _initial_state(self, state: TrainerState) -> TrainerState:
         state.max_steps = self._schedule.steps * self._schedule.updates_per_step
@@ -169,8 +180,8 @@ class TrainingLoop:
             trainer.log_training_metrics()
         is_best = trainer.control.should_evaluate and self._update_best(trainer.evaluate())
         keeps_best = self._args.save_strategy == "best" or self._args.load_best_model_at_end
-        if trainer.control.should_save or (is_best and keeps_best):
-            self._save_checkpoint()
+        should_save = trainer.control.should_save or (is_best and keeps_best)
+        if should_save and self._save_checkpoint():
             trainer.fire("on_save")
             if self._args.push_to_hub and self._args.hub_strategy != "end":
                 self._push_in_progress()
@@ -189,9 +200,13 @@ class TrainingLoop:
         state.best_metric, state.best_global_step = value, state.global_step
         return True
 
-    def _save_checkpoint(self) -> None:
+    def _save_checkpoint(self) -> bool:
+        """Returns false if the step's adapter is missing, because a checkpoint must not have another step's."""
         trainer, state = self._trainer, self._trainer.state
         self.sync_adapter()
+        if self._adapter_step != self.run.step:
+            return False
+
         checkpoint = checkpoints.create_checkpoint_dir(self._run_dir, state.global_step)
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(checkpoint)
@@ -201,6 +216,7 @@ class TrainingLoop:
         state.save_to_json(checkpoint / checkpoints.STATE_FILE)
         checkpoints.rotate_checkpoints(self._run_dir, self._args.save_total_limit, state.best_model_checkpoint)
         self._saved_step = self.run.step
+        return True
 
     def _push_in_progress(self) -> None:
         try:
