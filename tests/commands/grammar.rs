@@ -131,8 +131,8 @@ fn a_config_s_adapters_say_which_step_they_are() {
     let ended = expect(&bench, line, 0, "");
     let output = ended.stdout + &ended.stderr;
     for words in [
-        "lora.init_from: using runs/r@best: step 2\n",
-        "teacher.adapter: using runs/r@latest: step 3 (best is step 2)\n",
+        "lora.init_from: using runs/r@best: step 2 of 3\n",
+        "teacher.adapter: using runs/r@latest: step 3 of 3 (best is step 2)\n",
     ] {
         assert!(output.contains(words), "{output}");
     }

@@ -115,13 +115,24 @@ fn a_latest_adapter_that_lags_behind_the_journal_is_used_with_a_warning() {
     assert!(!sample().contains("has trained"));
 
     let latest = bench.path("runs/r/adapters/latest");
-    fs::remove_file(&latest).unwrap();
-    std::os::unix::fs::symlink("000001", latest).unwrap();
-    let said = sample();
-    assert!(
-        said.contains("of step 1, but the run has trained 4 steps"),
-        "{said}"
-    );
+    // In a run that has ended, even one step is a lag.
+    for step in [3, 1] {
+        fs::remove_file(&latest).unwrap();
+        std::os::unix::fs::symlink(format!("{step:06}"), &latest).unwrap();
+        let said = sample();
+        let warning = format!("of step {step}, but the run has trained 4 steps");
+        assert!(said.contains(&warning), "{said}");
+    }
+
+    for (name, key) in [("next", "lora.init_from"), ("student", "teacher.adapter")] {
+        let adapter = format!("{key}=runs/r@latest");
+        let ended = bench
+            .up(name, &["--set", "run.steps=1", "--set", &adapter])
+            .finish();
+        let said = ended.stdout + &ended.stderr;
+        assert!(said.contains("using runs/r@latest: step 1 of 4"), "{said}");
+        assert!(said.contains("but the run has trained 4 steps"), "{said}");
+    }
 }
 
 #[test]

@@ -8,7 +8,11 @@ use tina_base::{shell, threads};
 use tina_config::AdapterName;
 use tina_dashboard::{ModelApi, Runs};
 use tina_data::QuestionTemplate;
-use tina_run::{RunIdentity, open::Run, usage_example::UsageExample};
+use tina_run::{
+    RunIdentity,
+    open::{Run, find_adapter},
+    usage_example::UsageExample,
+};
 use tina_serve::{ChatFormat, Feedback, FollowedRun, ServedModel, UserPromptTemplate};
 
 use crate::{Failure, arguments, cluster::connection::Port, policy, shutdown};
@@ -110,11 +114,10 @@ impl Usage {
         let config = run.config();
         let UsageExample { message, question } =
             UsageExample::new(run.journal(), config, Some(&served.format.text));
-        let mut adapters = ["best", "latest"].into_iter();
-        let model = adapters.find(|name| run.folder().join("adapters").join(name).exists());
         let model = match served.default_adapter {
             Some(adapter) => adapter.to_string(),
-            None => model.unwrap_or("base").to_owned(),
+            None if find_adapter("best", run.folder()).is_ok() => "best".to_owned(),
+            None => served.default_model(),
         };
         if !config.data.chat {
             return Self {
@@ -201,6 +204,10 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
     }
 
     let served = loader.load(&run)?;
+    if args.adapter.is_none() && find_adapter("latest", run.folder()).is_err() {
+        let model = served.default_model();
+        eprintln!("note: until there is a `latest`, requests without a `model` use {model}");
+    }
     let usage = Usage::new(&run, &served);
     Ok((served, Some(usage)))
 }

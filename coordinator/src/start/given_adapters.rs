@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
 use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig, ModelError};
-use tina_run::open::describe_adapter_path;
+use tina_run::open::announce_adapter_path;
 
 use crate::start::inputs::EarlierStart;
 
@@ -59,10 +59,12 @@ pub(crate) fn announce(config: &RunConfig, earlier: &EarlierStart, note: impl Fn
     }
 
     for (key, path) in adapters {
+        let say = |line| note(format!("{key}: {line}"));
+        // The adapter has been loaded, so a run doesn't depend on the state of another one's journal.
         if let Some(path) = path
-            && let Some(line) = describe_adapter_path(Path::new(path))
+            && let Err(error) = announce_adapter_path(Path::new(path), &say)
         {
-            note(format!("{key}: {line}"));
+            tracing::warn!("{key} is used, although its own run doesn't confirm it: {error}");
         }
     }
 }

@@ -56,12 +56,15 @@ impl fmt::Display for AdapterName {
 impl AdapterName {
     /// Returns where the run in `run_dir` keeps this adapter. The base model has no folder.
     pub fn folder_in(self, run_dir: &Path) -> Option<PathBuf> {
-        let name = match self {
-            Self::Base => return None,
-            Self::Step(step) => format!("{step:06}"),
-            _ => self.to_string(),
-        };
-        Some(run_dir.join("adapters").join(name))
+        Some(run_dir.join("adapters").join(self.folder_name()?))
+    }
+
+    pub fn folder_name(self) -> Option<String> {
+        match self {
+            Self::Base => None,
+            Self::Step(step) => Some(format!("{step:06}")),
+            _ => Some(self.to_string()),
+        }
     }
 }
 

@@ -2,15 +2,16 @@
 //! New adapters can appear in the folder while the run is training.
 
 use std::{
-    fs::{self, DirEntry},
+    fs,
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
 use tina_config::AdapterName;
 use tina_model::ADAPTER_WEIGHTS;
+use tina_run::open::named_folder;
 
-use crate::ApiError;
+use crate::{ApiError, ServedModel};
 
 /// The name of the model without an adapter.
 const BASE: &str = "base";
@@ -23,27 +24,58 @@ pub(crate) fn model_name(adapter: AdapterName) -> String {
     }
 }
 
+/// Returns the folder that `name` stands for, if it has weights.
+fn folder_of(name: AdapterName, adapters: &Path) -> Option<PathBuf> {
+    // Finding the original of a copied `latest` would read whole adapters for each request.
+    let own = adapters.join(name.folder_name()?);
+    if !own.is_symlink() && own.join(ADAPTER_WEIGHTS).is_file() {
+        return Some(own);
+    }
+    named_folder(adapters, name)
+}
+
 /// Lists the available model names with their adapter folders. The base model has no folder. The
 /// first entry is the default for requests without a `model`.
 pub(crate) fn list(adapters: Option<&Path>) -> Vec<(String, Option<PathBuf>)> {
     let entries = adapters.into_iter().flat_map(fs::read_dir).flatten();
-    let adapter = |entry: DirEntry| {
-        let name = entry.file_name().into_string().ok()?;
-        let name: AdapterName = name.parse().ok()?;
-        let place = match name {
-            AdapterName::Latest => 0,
-            AdapterName::Best => 1,
-            AdapterName::Step(step) => step.saturating_add(2),
-            AdapterName::Improved(_) => u64::MAX,
-            AdapterName::Base => return None,
-        };
-        Some((place, model_name(name), Some(entry.path())))
-    };
-    let mut found: Vec<_> = entries.flatten().filter_map(adapter).collect();
-    found.sort_unstable();
-    found.push((0, BASE.to_owned(), None));
-    let named = found.into_iter().map(|(_, name, folder)| (name, folder));
-    named.collect()
+    let mut found: Vec<(AdapterName, PathBuf)> = entries
+        .flatten()
+        .filter_map(|entry| {
+            let name = entry.file_name().to_str()?.parse().ok()?;
+            Some((name, folder_of(name, adapters?)?))
+        })
+        .collect();
+    found.sort_unstable_by_key(|(name, _)| match name {
+        AdapterName::Latest => (0, 0),
+        AdapterName::Best => (1, 0),
+        AdapterName::Step(step) => (2, *step),
+        AdapterName::Improved(number) => (3, *number),
+        AdapterName::Base => (4, 0),
+    });
+
+    // If a copy of the run has lost `latest`, the newest step is the default.
+    let has_latest = matches!(found.first(), Some((AdapterName::Latest, _)));
+    let mut names = found.iter().map(|(name, _)| name);
+    if !has_latest
+        && let Some(newest) = names.rposition(|name| matches!(name, AdapterName::Step(_)))
+    {
+        found[..=newest].rotate_right(1);
+    }
+
+    let named = found
+        .into_iter()
+        .map(|(name, folder)| (model_name(name), Some(folder)));
+    named.chain([(BASE.to_owned(), None)]).collect()
+}
+
+impl ServedModel {
+    /// Returns the name of the model that answers a request without a `model` at the moment.
+    pub fn default_model(&self) -> String {
+        match self.default_adapter {
+            Some(adapter) => model_name(adapter),
+            None => list(self.adapters.as_deref()).swap_remove(0).0,
+        }
+    }
 }
 
 /// Resolves a requested model name, or the default, to its name and adapter folder.
@@ -105,6 +137,41 @@ mod tests {
 
     use super::*;
 
+    fn write_adapters(run: &Path, names: &[&str]) {
+        for name in names {
+            fs::create_dir(run.join(name)).unwrap();
+            fs::write(run.join(name).join(ADAPTER_WEIGHTS), name).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_run_that_has_lost_latest_defaults_to_its_newest_step() {
+        let run = tempfile::tempdir().unwrap();
+        let latest = run.path().join("latest");
+        let assert_default = |name: &str, folder: &str| {
+            let folder = run.path().join(folder).canonicalize().ok();
+            assert_eq!(
+                find(None, Some(run.path())).unwrap(),
+                (name.to_owned(), folder)
+            );
+        };
+        write_adapters(run.path(), &["000005", "000120", "improved-1"]);
+        assert_default("step-120", "000120");
+
+        symlink("000005", run.path().join("best")).unwrap();
+        fs::create_dir(&latest).unwrap();
+        assert_default("step-120", "000120");
+        assert_eq!(
+            find(Some("latest"), Some(run.path())).unwrap_err().status,
+            404
+        );
+
+        // Git without symbolic links leaves a file with the target's name.
+        fs::remove_dir(&latest).unwrap();
+        fs::write(&latest, "improved-1").unwrap();
+        assert_default("latest", "improved-1");
+    }
+
     #[test]
     fn names_follow_the_run_s_folder() {
         let run = tempfile::tempdir().unwrap();
@@ -113,9 +180,7 @@ mod tests {
             |folder| -> Vec<String> { list(folder).into_iter().unzip::<_, _, _, Vec<_>>().0 };
         assert_eq!(names(None), ["base"]);
         assert_eq!(find(None, folder).unwrap(), ("base".to_owned(), None));
-        for step in ["000005", "000120", ".000130.new"] {
-            fs::create_dir(run.path().join(step)).unwrap();
-        }
+        write_adapters(run.path(), &["000005", "000120", ".000130.new"]);
         symlink("000120", run.path().join("latest")).unwrap();
         symlink("000005", run.path().join("best")).unwrap();
         assert_eq!(

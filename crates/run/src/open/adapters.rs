@@ -1,4 +1,5 @@
-//! Finds an adapter by its name, and verifies that a step's folder still has that step's weights.
+//! Finds an adapter by its name. [`Run::adapter`] returns it with its step, verifies that it still has
+//! that step's weights, and says if it is behind the journal.
 
 use std::{
     fs,
@@ -10,7 +11,7 @@ use tina_config::AdapterName;
 use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig};
 
 use crate::{
-    folder::ADAPTERS,
+    folder::{ADAPTERS, is_locked_by_coordinator},
     links,
     open::{Run, RunError},
     provenance::Provenance,
@@ -27,12 +28,14 @@ pub struct RunAdapter {
     pub is_own: bool,
     /// The run's step that produced it. An improved adapter or one from elsewhere has none.
     pub step: Option<u64>,
+    /// The journal's last step, if that is what the name stands for and only an older adapter is on disk.
+    pub missing_step: Option<u64>,
 }
 
 impl Run {
     /// Finds an adapter by its [`AdapterName`] or its path.
     pub fn adapter(&self, name: &str) -> Result<RunAdapter, RunError> {
-        let adapter = find_adapter(name, &self.folder)?;
+        let mut adapter = find_adapter(name, &self.folder)?;
         let (Some(journal), true) = (&self.journal, adapter.is_own) else {
             return Ok(adapter);
         };
@@ -59,19 +62,19 @@ impl Run {
             )));
         }
 
-        // A live run records each step just before it writes the adapter, so one step is no lag.
-        let steps_done = journal.steps_done()?;
-        if steps_done > step + 1 && self.is_link_to_latest(name, step) {
-            tracing::warn!(
-                "`{name}` is the adapter of step {step}, but the run has trained {steps_done} steps. Large adapters \
-                 are written every few minutes; if the run has ended, `tina up --resume` rebuilds the newest one"
-            );
+        if self.is_link_to_latest(name, step) {
+            // A live run records each step just before it writes the adapter, so one step is no lag there.
+            let allowed_lag = u64::from(is_locked_by_coordinator(&self.folder));
+            let steps_done = journal.steps_done()?;
+            adapter.missing_step = (steps_done > step + allowed_lag).then_some(steps_done);
         }
         Ok(adapter)
     }
 
+    /// `best` counts too, because it follows `latest` until the first evaluation.
     fn is_link_to_latest(&self, name: &str, step: u64) -> bool {
-        ["latest", "best"].contains(&name)
+        let mut links = links::LINKS.iter();
+        links.any(|link| Path::new(name).ends_with(link))
             && find_adapter("latest", &self.folder).is_ok_and(|latest| latest.step == Some(step))
     }
 
@@ -94,7 +97,7 @@ impl Run {
     }
 }
 
-/// Like [`Run::adapter`], without its check, for a run that may not exist.
+/// Works like [`Run::adapter`] without reading the journal, for a run that may not exist.
 pub fn find_adapter(name: &str, run_dir: &Path) -> Result<RunAdapter, RunError> {
     let folder = find_folder(name, run_dir).map_err(RunError::Other)?;
     let folder = folder.canonicalize().unwrap_or(folder);
@@ -110,30 +113,37 @@ pub fn find_adapter(name: &str, run_dir: &Path) -> Result<RunAdapter, RunError> 
         folder,
         is_own,
         step,
+        missing_step: None,
     })
 }
 
-fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
-    let has_weights = |folder: &PathBuf| folder.join(ADAPTER_WEIGHTS).is_file();
-    let adapters = run.join(ADAPTERS);
-    let named = name
-        .parse::<AdapterName>()
-        .ok()
-        .and_then(|name| name.folder_in(run));
-    let mut of_run = named.unwrap_or_else(|| adapters.join(name));
-    if links::LINKS.contains(&name)
-        && let Ok(target) = links::target(&adapters, name)
+/// Returns the folder in `adapters` that `name` stands for, if there is one with weights. A link is
+/// followed also if a copy of the run has flattened it.
+pub fn named_folder(adapters: &Path, name: AdapterName) -> Option<PathBuf> {
+    let mut folder_name = name.folder_name()?;
+    if links::LINKS.contains(&folder_name.as_str())
+        && let Ok(target) = links::target(adapters, &folder_name)
     {
-        of_run = adapters.join(target);
+        folder_name = target;
     }
-    // Whoever opens a path explains what is missing there, or how to convert what it has.
-    let is_path = name.contains('/') || Path::new(name).join(ADAPTER_CONFIG).is_file();
-    if is_path && !has_weights(&of_run) {
-        return Ok(PathBuf::from(name));
-    }
+    Some(adapters.join(folder_name)).filter(|folder| has_weights(folder))
+}
 
-    let mut places = [of_run, PathBuf::from(name)].into_iter();
-    places.find(has_weights).ok_or_else(|| {
+fn has_weights(folder: &Path) -> bool {
+    folder.join(ADAPTER_WEIGHTS).is_file()
+}
+
+fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
+    let adapters = run.join(ADAPTERS);
+    let of_run = match name.parse() {
+        Ok(name) => named_folder(&adapters, name),
+        Err(_) => Some(adapters.join(name)).filter(|folder| has_weights(folder)),
+    };
+    // Whoever opens a path explains what is missing there, or how to convert what it has.
+    let path = Path::new(name);
+    let is_path = name.contains('/') || path.join(ADAPTER_CONFIG).is_file() || has_weights(path);
+
+    of_run.or(is_path.then(|| path.to_owned())).ok_or_else(|| {
         let run = run.display();
         if !adapters.is_dir() {
             return format!("there is no run {run}; runs are folders such as runs/NAME");

@@ -28,12 +28,12 @@ use tina_model_files::ModelError;
 
 pub use self::{
     adapter_template::template_warning,
-    adapters::{BASE, RunAdapter, find_adapter},
+    adapters::{BASE, RunAdapter, find_adapter, named_folder},
     base_model::{BaseModel, ModelChoice},
     config::{check_config, follow_moved_run, load_stored_config, owning_run, parse_config},
     hub_commits::HubCommits,
     origin::{ChangedInput, Origin, RunRecord, chat_template, local_model_digest},
-    reference::{describe_adapter_path, describe_step, find_step, locate_run, run_folder},
+    reference::{announce_adapter_path, describe_step, find_step, locate_run, run_folder},
 };
 use crate::{
     RunIdentity,

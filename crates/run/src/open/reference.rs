@@ -7,7 +7,7 @@ use tina_config::{AdapterName, RunReference, UnknownAdapter};
 
 use crate::{
     folder::JOURNAL_FILE,
-    open::{BASE, Run, RunAdapter, RunError, find_adapter},
+    open::{BASE, Overrides, Run, RunAdapter, RunError, find_adapter},
 };
 
 /// The default of `run.dir`, the folder that contains all runs.
@@ -81,17 +81,20 @@ pub fn describe_step(
     describe(run_dir, name, &meaning)
 }
 
-/// Returns the line of [`describe_step`] for a path such as `RUN/adapters/best`, which is what
-/// `RUN@best` in a config stands for. Returns `None` for an adapter outside a run.
-pub fn describe_adapter_path(path: &Path) -> Option<String> {
+/// Works like [`Run::announce_adapter`] for a path such as `RUN/adapters/best`, which is what `RUN@best`
+/// in a config stands for. It says nothing about an adapter outside a run.
+pub fn announce_adapter_path(path: &Path, announce: &dyn Fn(String)) -> Result<(), RunError> {
+    let Some((run_dir, name)) = split_adapter_path(path) else {
+        return Ok(());
+    };
+    Run::open(run_dir, Overrides::default())?.announce_adapter(&name.to_string(), announce)?;
+    Ok(())
+}
+
+fn split_adapter_path(path: &Path) -> Option<(&Path, AdapterName)> {
     let name: AdapterName = path.file_name()?.to_str()?.parse().ok()?;
     let run_dir = path.parent()?.parent()?;
-    if name.folder_in(run_dir)? != path {
-        return None;
-    }
-
-    let adapter = find_adapter(&name.to_string(), run_dir).ok()?;
-    Some(describe_adapter(run_dir, name, &adapter, None))
+    (name.folder_in(run_dir)? == path && Run::exists(run_dir)).then_some((run_dir, name))
 }
 
 /// An adapter of `tina improve` has no step, so its folder is named instead.
@@ -138,6 +141,14 @@ impl Run {
         announce: &dyn Fn(String),
     ) -> Result<RunAdapter, RunError> {
         let adapter = self.adapter(name)?;
+        if let (Some(step), Some(missing)) = (adapter.step, adapter.missing_step) {
+            tracing::warn!(
+                "{}: `{name}` is the adapter of step {step}, but the run has trained {missing} steps. Large adapters \
+                 are written every few minutes; if the run has ended, `tina up --resume` rebuilds the newest one",
+                shell::short_path(&self.folder).display()
+            );
+        }
+
         // A path needs no explanation.
         let (Ok(name), true) = (name.parse(), adapter.is_own) else {
             return Ok(adapter);
