@@ -91,7 +91,8 @@ pub fn run(
         if let Some(source) = &options.fork {
             Parent::open(source, &earlier)?.check_settings(&inputs)?;
         } else if options.resume {
-            refuse_unless_forkable(&earlier, &inputs)?;
+            let fingerprint = start_fingerprint(&options, &earlier, &inputs.config);
+            refuse_unless_forkable(&earlier, &inputs, &fingerprint)?;
         }
 
         TestCheck::before_training(&inputs.config, &inputs.data, note).await?;
@@ -102,7 +103,7 @@ pub fn run(
         inherited.clone().map(&note);
         inputs.data.continue_after(earlier_steps(&earlier));
         settle_steps(&mut inputs.config, &inputs.data, note);
-        let fingerprint = journal::fingerprint(&inputs.config);
+        let fingerprint = start_fingerprint(&options, &earlier, &inputs.config);
         if let Some(caller) = &options.caller {
             follow_caller(caller, &mut inputs.data, &folder, &fingerprint, note)?;
         }
@@ -181,7 +182,7 @@ async fn filter_examples(
     if options.resume
         && let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))?
     {
-        journal.check_resumable(&journal::fingerprint(config), None)?;
+        journal.check_resumable(&start_fingerprint(options, earlier, config), None)?;
     }
     for warning in inputs.record.template_warnings(config) {
         let _ = events.send(RunEvent::Note(warning));
@@ -278,6 +279,19 @@ fn earlier_start(
         );
     }
     Ok(EarlierStart::default())
+}
+
+fn start_fingerprint(
+    options: &CoordinatorOptions,
+    earlier: &EarlierStart,
+    config: &RunConfig,
+) -> String {
+    match earlier.settings.latest() {
+        Some(previous) if options.resume => {
+            journal::resumed_fingerprint(config, &options.choices, previous, &earlier.fingerprint)
+        }
+        _ => journal::fingerprint(config),
+    }
 }
 
 /// Loads the run's inputs, and fills in the config keys that are derived from them.

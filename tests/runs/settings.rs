@@ -242,3 +242,60 @@ fn a_fork_measures_pass_rates_with_its_own_adapter_and_keeps_them() {
     .summary();
     assert_eq!(take_rates(), of_adapter);
 }
+
+#[test]
+fn an_sft_run_adds_evaluations_when_it_is_resumed() {
+    let bench = Bench::new();
+    write_config(&bench, "sft.steps = 4");
+    let start = "run.toml --set run.steps=4";
+    up(&bench, &format!("{start} --set run.name=twin")).summary();
+    up(
+        &bench,
+        &format!("{start} --set eval.examples=0 --stop-after 1"),
+    )
+    .summary();
+
+    // The refusal names what the user wrote, and none of the keys that follow from it.
+    let refused = up(&bench, "run.toml --resume --set reward=[{kind='accuracy'}]");
+    assert_refused(&refused, "reward.0.kind: was unset");
+    assert!(
+        !refused.stderr.contains("eval.reward"),
+        "{}",
+        refused.stderr
+    );
+
+    up(
+        &bench,
+        "run.toml --resume --set eval.examples=4 --stop-after 2",
+    )
+    .summary();
+    up(&bench, "runs/r/config.toml --resume --stop-after 3").summary();
+    up(&bench, "run.toml --resume").summary();
+    assert_eq!(stored(&bench, "r"), stored(&bench, "twin"));
+    assert!(bench.final_adapter("r") == bench.final_adapter("twin"));
+    let status = bench.run(&["status", "runs/r", "--json"]).stdout;
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    assert_eq!(
+        status["evals"].as_array().unwrap().last().unwrap()["step"],
+        4
+    );
+}
+
+#[test]
+fn an_sft_run_with_a_derived_reward_gets_more_steps_until_it_has_rl_steps() {
+    let bench = Bench::new();
+    write_config(&bench, "");
+    up(&bench, "run.toml --set run.steps=1 --set sft.steps=1").summary();
+    up(
+        &bench,
+        "run.toml --resume --set run.steps=2 --set sft.steps=2",
+    )
+    .summary();
+    up(&bench, "run.toml --resume --set run.steps=3").summary();
+
+    let refused = up(
+        &bench,
+        "run.toml --resume --set run.steps=4 --set sft.steps=4",
+    );
+    assert_refused(&refused, "sft.steps: was");
+}

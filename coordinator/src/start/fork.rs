@@ -10,7 +10,7 @@ use tina_run::{
     folder::{ADAPTERS, JOURNAL_FILE},
     fork::{ForkPoint, ForkSource},
     improvement::current_improvement,
-    journal::{JournalError, JournalReader, fingerprint},
+    journal::{JournalError, JournalReader},
     open::ChangedInput,
     provenance::PromptHash,
 };
@@ -344,12 +344,13 @@ impl Fork {
 pub(crate) fn refuse_unless_forkable(
     earlier: &EarlierStart,
     inputs: &Inputs,
+    fingerprint: &str,
 ) -> Result<(), CoordinatorError> {
     let folder = inputs.config.run_dir();
     let Some(journal) = JournalReader::open(&folder.join(JOURNAL_FILE))? else {
         return Ok(());
     };
-    let resumable = journal.check_resumable(&fingerprint(&inputs.config), None);
+    let resumable = journal.check_resumable(fingerprint, None);
     let Err(JournalError::Changed {
         message,
         can_fork: true,

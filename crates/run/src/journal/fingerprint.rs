@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use toml::{Table, Value};
 
 use tina_config::{
-    ChangeRule, FILE_KEYS, RunConfig, SettingChange, change_rule, documented_key, migrate_stored,
-    retain_keys, stored_key, value_at,
+    ChangeRule, Choices, FILE_KEYS, RunConfig, SettingChange, change_rule, documented_key,
+    migrate_stored, retain_keys, stored_key, value_at,
 };
 
 /// This entry lists the keys that were unset. A key that has no value and isn't listed is unknown to
@@ -31,6 +31,36 @@ pub fn from_config(config: &RunConfig) -> String {
     unset.retain(|key| !is_free(key) && value_at(&table, key).is_none());
     table.insert(UNSET.to_owned(), Vec::from_iter(unset).into());
     without_free_keys(&table.to_string())
+}
+
+/// Returns the fingerprint to compare with `stored` when a run is resumed. What Tina has derived is no
+/// change by the user, such as the reward that an SFT run gets along with its first evaluations.
+/// `previous` is the config of the run's last start.
+pub fn from_resumed(
+    config: &RunConfig,
+    choices: &Choices,
+    previous: &RunConfig,
+    stored: &str,
+) -> String {
+    let mut stored: Table = stored.parse().unwrap_or_default();
+    let mut derived = take_unset(&mut stored);
+    derived.retain(|key| !choices.contains(&documented_key(key)));
+
+    let mut table: Table = from_config(config).parse().unwrap_or_default();
+    retain_keys(&mut table, |path| !derived.iter().any(|key| key == path));
+
+    // A derived reward doesn't make an SFT run one with RL steps, so the number of its steps may change.
+    let has_own_reward = choices.contains("reward.0.kind") || config.has_environment();
+    let keeps_stages =
+        previous.sft.steps == config.sft.steps || (previous.is_sft_only() && config.is_sft_only());
+    if !has_own_reward
+        && keeps_stages
+        && let Some(steps) = value_at(&stored, "warmup.steps")
+        && let Some(Value::Table(sft)) = table.get_mut("warmup")
+    {
+        sft.insert("steps".to_owned(), steps.clone());
+    }
+    table.to_string()
 }
 
 /// Normalizes the stored config of a run for comparison. Earlier releases stored keys that have

@@ -52,7 +52,10 @@ use tokio::sync::{mpsc, oneshot};
 use self::store::JournalWriter;
 pub use self::{
     error::JournalError,
-    fingerprint::{from_config as fingerprint, is_in_fingerprint, is_same_on_hub},
+    fingerprint::{
+        from_config as fingerprint, from_resumed as resumed_fingerprint, is_in_fingerprint,
+        is_same_on_hub,
+    },
     fork::RunHeader,
     groups::GroupResult,
     reader::{BestCompletion, EvalCompletion, JournalReader},
