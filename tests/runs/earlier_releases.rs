@@ -541,3 +541,45 @@ fn a_run_keeps_the_template_dialect_that_it_began_with() {
     assert_prompts("new", &["--set=run.steps=1"], today);
     assert_prompts("new", &["--resume", "--set=run.steps=2"], today);
 }
+
+#[test]
+fn a_resumed_run_keeps_the_checkpoint_interval_that_was_its_default() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let file = stored.0.path().join("runs/ended/config.toml");
+        let has_interval = || {
+            fs::read_to_string(&file)
+                .unwrap()
+                .contains("checkpoint_every = 1\n")
+        };
+        let had_interval = has_interval();
+        let resume = ["up", "run.toml", "--resume", "--set"];
+
+        // The second resume reads the choices that the first one has recorded.
+        for steps in ["run.steps=5", "run.steps=6"] {
+            let printed = stored.run(&[&resume[..], &[steps]].concat());
+            assert_eq!(has_interval(), had_interval, "{release}");
+            assert!(!printed.contains("not taken from"), "{release}: {printed}");
+        }
+        stored.run(&[&resume[..], &["learner.checkpoint_every={unset=true}"]].concat());
+        assert!(!has_interval(), "{release}");
+    }
+}
+
+#[test]
+fn a_resumed_run_of_an_earlier_release_names_the_overrides_that_it_drops() {
+    let stored = Stored::of("1c886022");
+    let file = stored.0.path().join("runs/ended/config.toml");
+    let mut config: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
+    config["learner"]["checkpoint_every"] = 3.into();
+    config["learner"]["schedule_steps"] = 100.into();
+    fs::write(file, config.to_string()).unwrap();
+
+    let printed = stored.run(&["up", "run.toml", "--resume"]);
+    for words in [
+        "learner.checkpoint_every = 3",
+        "learner.schedule_steps = 100",
+    ] {
+        assert!(printed.contains(words), "{printed}");
+    }
+}

@@ -7,12 +7,12 @@ use tina_config_schema::toml::{Table, Value};
 
 use crate::{RunConfig, documented_key};
 
-/// Earlier releases stored these even if nobody set them, so users mustn't be told to repeat them.
-const FORMERLY_FILLED_IN: [&str; 3] = [
-    "learner.schedule_steps",
-    "learner.warmup_steps",
-    "learner.checkpoint_every",
-];
+/// Earlier releases stored these even if nobody set them. Users aren't told to repeat a value that
+/// would be derived again.
+const SCHEDULE_KEYS: [&str; 2] = ["learner.schedule_steps", "learner.warmup_steps"];
+
+/// The default of this key was 1 in earlier releases. It has none now.
+pub(crate) const CHECKPOINT_EVERY: &str = "learner.checkpoint_every";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -63,6 +63,7 @@ impl Choices {
     /// Reconstructs the choices of a run of an earlier release, which recorded at most the keys of its
     /// files and its derived rates. As in those releases, any other key counts as chosen, unless it is
     /// `algorithm.importance`, or belongs to `[eval]` or a reward, and deriving it gives the same value.
+    /// Their default of `learner.checkpoint_every` isn't a choice either.
     pub fn infer(config: &RunConfig, in_files: &[String], derived_rates: &[String]) -> Self {
         let has = |keys: &[String], path: &str| keys.iter().any(|key| documented_key(key) == path);
         let completed = |table: &Table| {
@@ -73,21 +74,25 @@ impl Choices {
 
         let mut chosen = config.to_table();
         retain_keys(&mut chosen, |path| !has(derived_rates, path));
+        if config.learner.checkpoint_every == Some(1) && !has(in_files, CHECKPOINT_EVERY) {
+            retain_keys(&mut chosen, |path| path != CHECKPOINT_EVERY);
+        }
         let expected = completed(&chosen);
         for path in paths_in(chosen.clone()) {
             let derivable = ["algorithm.importance", "eval.", "reward."];
             if derivable.iter().any(|start| path.starts_with(start)) {
-                let mut without = chosen.clone();
-                retain_keys(&mut without, |other| other != path);
-                if completed(&without) == expected {
-                    chosen = without;
+                let remaining = without(&chosen, &path);
+                if completed(&remaining) == expected {
+                    chosen = remaining;
                 }
             }
         }
 
         let mut origins = BTreeMap::new();
-        for path in paths_in(chosen) {
-            let origin = if has(in_files, &path) || FORMERLY_FILLED_IN.contains(&&*path) {
+        for path in paths_in(chosen.clone()) {
+            let is_default_schedule =
+                SCHEDULE_KEYS.contains(&&*path) && completed(&without(&chosen, &path)) == expected;
+            let origin = if has(in_files, &path) || is_default_schedule {
                 SettingOrigin::File
             } else {
                 SettingOrigin::Override
@@ -120,6 +125,12 @@ fn retain_below(prefix: &str, table: &mut Table, keep: &mut dyn FnMut(&str) -> b
             }
         }
     }
+}
+
+fn without(table: &Table, path: &str) -> Table {
+    let mut remaining = table.clone();
+    retain_keys(&mut remaining, |other| other != path);
+    remaining
 }
 
 fn paths_in(mut table: Table) -> BTreeSet<String> {
