@@ -26,9 +26,9 @@ FROM python:3.12-slim-bookworm AS cublas
 RUN pip install --no-cache-dir --no-deps --target /wheel "nvidia-cublas-cu12>=12.9,<13" "nvidia-cuda-nvrtc-cu12>=12.9,<13"
 
 FROM python:3.12-slim-bookworm AS kernels
-COPY .ci/machine_code.py /tina/.ci/
+COPY .ci/gate/machine_code.py /tina/.ci/gate/
 COPY crates/model/src/cuda/kernels.ptx /tina/crates/model/src/cuda/
-RUN python /tina/.ci/machine_code.py --cubins /kernels
+RUN python /tina/.ci/gate/machine_code.py --cubins /kernels
 
 FROM debian:bookworm-slim AS cpu
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/

@@ -42,7 +42,7 @@ jobs:
             ~/.cargo/registry
             target/debug
             target/tools
-          key: ${{ runner.os }}-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/deny') }}
+          key: ${{ runner.os }}-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/gate/deny') }}
       # Ubuntu's AppArmor policy keeps bubblewrap from creating user namespaces.
       - name: Install bubblewrap
         run: |
@@ -52,7 +52,7 @@ jobs:
         with:
           tool: cargo-nextest@0.9.143
       # Without cargo-deny, `.ci/run` would skip the checks of licences and advisories.
-      - run: .ci/deny --install
+      - run: .ci/gate/deny --install
         if: matrix.part == 'lints'
       - run: .ci/run ${{ matrix.part }}
 

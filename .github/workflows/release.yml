@@ -43,8 +43,8 @@ jobs:
       - run: .ci/release dist ${{ matrix.target }}
       - name: Train a step with the wheel
         if: matrix.target != 'x86_64-apple-darwin'
-        run: .ci/wheel "$PWD/dist"
-      # `.ci/wheel` also installs PyTorch, which has no recent wheels for Intel Macs.
+        run: .ci/deployment/wheel "$PWD/dist"
+      # `.ci/deployment/wheel` also installs PyTorch, which has no recent wheels for Intel Macs.
       - name: Train a step with the wheel, without PyTorch
         if: matrix.target == 'x86_64-apple-darwin'
         run: |

@@ -1,4 +1,4 @@
-# What the chart makes with its own values: helm template mine chart (.ci/kubernetes --write)
+# What the chart makes with its own values: helm template mine chart (.ci/deployment/kubernetes --write)
 ---
 # Source: tina/templates/network.yaml
 # Only the run's workers can reach its coordinator, and workers accept no connections. The dashboard requires a token.

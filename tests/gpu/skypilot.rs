@@ -1,5 +1,5 @@
 //! Runs the commands of the SkyPilot task on emulated GPUs, with a local S3 server as its bucket.
-//! `.ci/skypilot` checks the file with SkyPilot's parser, and runs its `setup`.
+//! `.ci/deployment/skypilot` checks the file with SkyPilot's parser, and runs its `setup`.
 
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 

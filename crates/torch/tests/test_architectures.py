@@ -1,4 +1,4 @@
-"""Tests what the runner does about unusual architectures. `.ci/architectures.py` trains each one with Tina itself."""
+"""Tests what the runner does about unusual architectures. `.ci/pytorch/architectures.py` trains each one with Tina itself."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The package with the objects of PyTorch, `transformers`, PEFT, `datasets` and TRL. `.ci/trl` runs these tests."""
+"""The package with the objects of PyTorch, `transformers`, PEFT, `datasets` and TRL. `.ci/pytorch/trl` runs these tests."""
 
 import json
 import shutil
