@@ -157,6 +157,7 @@ impl TrainSettings {
         let max_tokens = config.max_tokens();
         let sft_peak_lr = config.sft_lr();
         let schedule_start = config.schedule_start();
+        let stages = config.stage_schedule();
         let has_teacher = config.has_teacher();
         let has_reference_adapter = config.has_reference_adapter();
         let RunConfig {
@@ -179,7 +180,7 @@ impl TrainSettings {
             advantage: algorithm.advantage.unwrap_or(usual_advantage),
             aggregation: recipe.aggregation,
             max_completion_tokens: max_tokens as usize,
-            stages: config.stage_schedule(),
+            stages,
             last_step: config.run.steps,
             eval_every: config.eval.every,
             schedule_start,

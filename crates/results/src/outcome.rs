@@ -7,7 +7,7 @@ use tina_reward::{Reward, RewardKind, UnscoredPolicy};
 use crate::{Completion, RewardValue, suites::benchmark_score};
 
 /// The metric with which a `python` reward says whether an answer is correct, as it does in verl.
-const ACCURACY_METRIC: &str = "acc";
+pub(crate) const ACCURACY_METRIC: &str = "acc";
 
 /// The result of `eval.reward` for one completion.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
