@@ -1,6 +1,6 @@
 //! Values derived from a status report, which `tina status`, `/metrics` and the dashboard share.
 
-use crate::v1::{Phase, PhaseTimes, WorkerState, WorkerStatus};
+use crate::v1::{Phase, PhaseTimes, WorkerState};
 
 impl Phase {
     /// The phase in lower case, such as `sampling`.
@@ -65,41 +65,6 @@ impl WorkerState {
             Self::Refused => "refused",
             Self::Left => "left",
             Self::Lost => "lost",
-        }
-    }
-}
-
-impl WorkerStatus {
-    /// Returns the worker's state, also from the coordinator of an earlier release, which sends only
-    /// the text.
-    pub fn current_state(&self) -> WorkerState {
-        if self.state_code() != WorkerState::Unspecified {
-            return self.state_code();
-        }
-        let mut states = WorkerState::ALL.into_iter();
-        let named = states.find(|state| self.state.starts_with(state.name()));
-        named.unwrap_or_default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_state_is_known_with_or_without_its_code() {
-        for state in WorkerState::ALL {
-            let earlier = WorkerStatus {
-                state: format!("{}: a reason", state.name()),
-                ..WorkerStatus::default()
-            };
-            assert_eq!(earlier.current_state(), state);
-
-            let current = WorkerStatus {
-                state_code: state.into(),
-                ..WorkerStatus::default()
-            };
-            assert_eq!(current.current_state(), state);
         }
     }
 }

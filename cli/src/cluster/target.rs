@@ -15,6 +15,7 @@ use tina_proto::v1::{RunStatus, StatusRequest};
 use tokio::time::timeout;
 use tonic::{Code, Status, transport::Channel};
 
+use super::upgrade::upgrade_status;
 use crate::{
     Failure, arguments,
     cluster::{connection, join_file::JoinFile},
@@ -106,7 +107,7 @@ impl Target {
         };
         let mut client = status_client(channel.clone(), options.interceptor()?);
         match client.get_status(call(StatusRequest::default())).await {
-            Ok(status) => Ok((channel, status.into_inner())),
+            Ok(status) => Ok((channel, upgrade_status(status.into_inner()))),
             Err(status) => Err(explain(&status, options)),
         }
     }

@@ -136,13 +136,7 @@ fn show(status: &RunStatus, format: Format) -> Result<(), Failure> {
 }
 
 fn exit_like_run(last: &RunStatus) -> Result<(), Failure> {
-    let exit_status = match &last.end {
-        Some(end) => end.exit_status,
-        // The coordinators of earlier releases report a stopped run as done.
-        None if last.phase() == Phase::Failed => 1,
-        None if last.step < last.steps => Stopped::EXIT_STATUS.into(),
-        None => 0,
-    };
+    let exit_status = last.end.as_ref().map_or(0, |end| end.exit_status);
     if exit_status == 0 {
         Ok(())
     } else if exit_status == u32::from(Stopped::EXIT_STATUS) {

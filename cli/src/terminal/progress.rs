@@ -175,11 +175,8 @@ impl Progress {
     /// many times, so a cause is remembered long after its note has gone.
     fn new_notes(&mut self, status: &v1::RunStatus) -> Vec<String> {
         let mut lines = Vec::new();
-        for (index, note) in status.notes.iter().enumerate() {
-            // The coordinators of earlier releases send no causes.
-            let cause = status.note_causes.get(index).cloned();
-            let cause = cause.unwrap_or_else(|| note.replace(char::is_numeric, ""));
-            let last_held = self.notes.insert(cause, status.step);
+        for (note, cause) in status.notes.iter().zip(&status.note_causes) {
+            let last_held = self.notes.insert(cause.clone(), status.step);
             if last_held.is_none_or(|step| status.step > step + NOTE_MEMORY_STEPS) {
                 lines.push(format!("note: {note}"));
             }

@@ -86,7 +86,7 @@ fn summary(status: &RunStatus) -> v1::StatusSummary {
     };
 
     for worker in &status.workers {
-        match worker.current_state() {
+        match worker.state_code() {
             WorkerState::Loading | WorkerState::Syncing | WorkerState::Ready => {
                 summary.healthy_workers += 1
             }

@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use serde_json::{Value, json};
 use tina_grammar::{Delimiter, Grammar, GrammarError};
-use tina_model_files::{ModelError, TemplateDialect, TextModel, Tokenizer};
+use tina_model_files::{ModelError, TextModel, Tokenizer};
 use tina_reply::calls::CallLayout;
 
 use self::arguments::ArgumentsGrammar;
@@ -29,7 +29,6 @@ pub enum ToolCallGrammarError {
 #[derive(Clone, Copy)]
 pub struct ToolCallGrammar<'a> {
     tokenizer: &'a Tokenizer,
-    /// Earlier releases made all models write arguments as JSON, which their runs go on doing.
     needs_json: bool,
 }
 
@@ -43,7 +42,7 @@ impl<'a> ToolCallGrammar<'a> {
     pub fn new(model: &'a TextModel) -> Self {
         Self {
             tokenizer: &model.tokenizer,
-            needs_json: model.dialect == TemplateDialect::Legacy,
+            needs_json: model.dialect.needs_json_arguments(),
         }
     }
 

@@ -1,18 +1,11 @@
 //! Records who chose each setting of a run, so that a later start can tell choices from derived values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use tina_config_schema::toml::{Table, Value};
 
-use crate::{RunConfig, documented_key};
-
-/// Earlier releases stored these even if nobody set them. Users aren't told to repeat a value that
-/// would be derived again.
-const SCHEDULE_KEYS: [&str; 2] = ["learner.schedule_steps", "learner.warmup_steps"];
-
-/// The default of this key was 1 in earlier releases. It has none now.
-pub(crate) const CHECKPOINT_EVERY: &str = "learner.checkpoint_every";
+use crate::documented_key;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -36,8 +29,9 @@ pub struct Choices {
     /// This has the dotted path of every chosen value, and of the tables and lists around it.
     #[serde(deserialize_with = "with_documented_keys")]
     pub(crate) origins: BTreeMap<String, SettingOrigin>,
+    /// Whether every value of the config in the run's folder counts as written, and not only the edits.
     #[serde(skip)]
-    pub(crate) is_inferred: bool,
+    pub(crate) takes_config_as_written: bool,
 }
 
 /// A key may have been renamed since the run recorded it.
@@ -59,53 +53,6 @@ impl Choices {
     pub fn contains(&self, key: &str) -> bool {
         self.origins.contains_key(key)
     }
-
-    /// Reconstructs the choices of a run of an earlier release, which recorded at most the keys of its
-    /// files and its derived rates. As in those releases, any other key counts as chosen, unless it is
-    /// `algorithm.importance`, or belongs to `[eval]` or a reward, and deriving it gives the same value.
-    /// Their default of `learner.checkpoint_every` isn't a choice either.
-    pub fn infer(config: &RunConfig, in_files: &[String], derived_rates: &[String]) -> Self {
-        let has = |keys: &[String], path: &str| keys.iter().any(|key| documented_key(key) == path);
-        let completed = |table: &Table| {
-            let mut config = RunConfig::from_toml(&table.to_string()).ok()?;
-            config.fill_dependent_keys();
-            Some(config)
-        };
-
-        let mut chosen = config.to_table();
-        retain_keys(&mut chosen, |path| !has(derived_rates, path));
-        if config.learner.checkpoint_every == Some(1) && !has(in_files, CHECKPOINT_EVERY) {
-            retain_keys(&mut chosen, |path| path != CHECKPOINT_EVERY);
-        }
-        let expected = completed(&chosen);
-        for path in paths_in(chosen.clone()) {
-            let derivable = ["algorithm.importance", "eval.", "reward."];
-            if derivable.iter().any(|start| path.starts_with(start)) {
-                let remaining = without(&chosen, &path);
-                if completed(&remaining) == expected {
-                    chosen = remaining;
-                }
-            }
-        }
-
-        let mut origins = BTreeMap::new();
-        for path in paths_in(chosen.clone()) {
-            let is_default_schedule =
-                SCHEDULE_KEYS.contains(&&*path) && completed(&without(&chosen, &path)) == expected;
-            let origin = if has(in_files, &path) || is_default_schedule {
-                SettingOrigin::File
-            } else {
-                SettingOrigin::Override
-            };
-            origins.insert(path, origin);
-        }
-        let given = config.to_toml();
-        Self {
-            given,
-            origins,
-            is_inferred: true,
-        }
-    }
 }
 
 /// Removes the entries whose dotted paths `keep` rejects, at any depth and also within lists.
@@ -125,18 +72,6 @@ fn retain_below(prefix: &str, table: &mut Table, keep: &mut dyn FnMut(&str) -> b
             }
         }
     }
-}
-
-fn without(table: &Table, path: &str) -> Table {
-    let mut remaining = table.clone();
-    retain_keys(&mut remaining, |other| other != path);
-    remaining
-}
-
-fn paths_in(mut table: Table) -> BTreeSet<String> {
-    let mut paths = BTreeSet::new();
-    retain_keys(&mut table, |path| paths.insert(path.to_owned()));
-    paths
 }
 
 /// Returns the value at a dotted path, in which a number indexes a list.

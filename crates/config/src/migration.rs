@@ -1,7 +1,10 @@
 //! Updates the stored configs of older releases, so that their runs resume as they began.
 
+mod choices;
+
 use tina_config_schema::toml::{Table, Value};
 
+pub(crate) use self::choices::former_defaults;
 use crate::{FrozenPolicy, Spelling};
 
 /// The section and name of each config key that has been removed from Tina. These keys configured

@@ -20,8 +20,8 @@ use tina_config_schema::{
 
 use crate::{
     ChangeRule, Check, Choices, ConfigError, RunConfig, SettingOrigin, aliases, change_rule,
-    changes::key_info, check, choices::CHECKPOINT_EVERY, documented_key, escapes,
-    files::ConfigFiles, invalid_config, retain_keys, value_at,
+    changes::key_info, check, documented_key, escapes, files::ConfigFiles, invalid_config,
+    migration::former_defaults, retain_keys, value_at,
 };
 
 /// Either key limits a run's length, so an inherited one would defeat the other one.
@@ -124,7 +124,7 @@ pub(crate) fn resolve(
     }
     let choices = Choices {
         given: config.to_toml(),
-        is_inferred: false,
+        takes_config_as_written: false,
         origins: origins(&root, &in_files, &choices_by_file, start),
     };
 
@@ -193,19 +193,6 @@ impl<'a> Layer<'a> {
             choices: None,
         }
     }
-
-    /// Takes the defaults of an earlier release for keys that aren't inherited. Nobody has written them,
-    /// so nobody would know to repeat them.
-    fn former_defaults(run: &Settings) -> Self {
-        let mut values = run.config.to_table();
-        retain_keys(&mut values, |path| {
-            path == "learner" || (path == CHECKPOINT_EVERY && !run.choices.contains(path))
-        });
-        Self {
-            values,
-            choices: None,
-        }
-    }
 }
 
 /// `written` has the paths that the user's files set.
@@ -228,7 +215,10 @@ fn layers<'a>(
                 "eval.reward" => false,
                 _ => true,
             }));
-            layers.push(Layer::former_defaults(earlier));
+            layers.push(Layer {
+                values: former_defaults(earlier),
+                choices: None,
+            });
         }
         Start::Fork { parent, .. } => {
             let is_in_files = |path: &str| parent.choices.origin(path) == SettingOrigin::File;
@@ -289,8 +279,7 @@ fn split_edits<'a>(
     }
 
     let mut layer = Layer::chosen(owner, |_| true);
-    // Earlier releases took every value of that file as it is written.
-    if owner.choices.is_inferred {
+    if owner.choices.takes_config_as_written {
         layer.values = recorded.clone();
     }
     retain_keys(&mut layer.values, |path| {

@@ -71,16 +71,7 @@ impl ChatTemplate {
             !value.is_none() && value.try_iter().is_ok()
         });
 
-        let text = match dialect {
-            TemplateDialect::Transformers => {
-                python::install(&mut environment);
-                with_line_feeds(template)
-            }
-            TemplateDialect::Legacy => {
-                environment.add_filter("tojson", json::legacy_dumps);
-                template.to_owned()
-            }
-        };
+        let text = dialect.prepare(&mut environment, template);
         environment
             .add_template_owned(NAME, without_generation_marks(&text)?)
             .map_err(failed)?;

@@ -13,6 +13,7 @@
 //! - [`provenance`] records what an adapter was trained on, and [`RunIdentity`] tells a run from the
 //!   one that replaces it.
 //! - [`rollouts`] exports the completions that the steps sampled.
+//! - `upgrade` supplies what earlier releases didn't record.
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
 //! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
 //!   its warnings and the error of a failed run, and [`logs`] the output of its child processes.
@@ -35,6 +36,7 @@ pub mod provenance;
 pub mod rollouts;
 pub mod settings_history;
 pub mod status;
+mod upgrade;
 pub mod usage_example;
 
 pub use end::{EndReason, RunLifecycle, StopCause};

@@ -1,15 +1,14 @@
 //! The config that each step of a run was trained with. It changes when a run is forked, or resumed
 //! with another schedule, and a step can only be replayed with its own.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use tina_config::{Choices, RunConfig, Settings};
-use toml::{Table, Value};
 
 use crate::{
-    folder::CONFIG_FILE,
-    journal::{JournalError, JournalReader, JournalWrite, UNSET},
+    journal::{JournalError, JournalReader, JournalWrite},
+    upgrade::settings::{PartialChoices, unrecorded_stage},
 };
 
 /// A config that applies from the step after `after_step` on.
@@ -37,16 +36,14 @@ impl StageDigests {
 
 /// The journal stores a list of these as JSON.
 #[derive(Default, Serialize, Deserialize)]
-struct StoredStage {
-    after_step: u64,
-    config: String,
-    digests: StageDigests,
-    /// Only the last stage has these. Earlier releases recorded at most the next two fields instead.
-    choices: Option<Choices>,
-    #[serde(default, skip_serializing)]
-    keys_in_files: Vec<String>,
-    #[serde(default, skip_serializing)]
-    derived_rates: Vec<String>,
+pub(crate) struct StoredStage {
+    pub(crate) after_step: u64,
+    pub(crate) config: String,
+    pub(crate) digests: StageDigests,
+    /// Only the last stage has these.
+    pub(crate) choices: Option<Choices>,
+    #[serde(flatten, skip_serializing)]
+    pub(crate) partial_choices: PartialChoices,
 }
 
 /// The stages are ordered by step, and the first one starts the run.
@@ -58,8 +55,7 @@ pub struct SettingsHistory {
 }
 
 impl SettingsHistory {
-    /// Reads the history of the run in `run_dir`. Earlier releases recorded none, so all steps of their
-    /// runs get the config that the run last started with.
+    /// Reads the history of the run in `run_dir`.
     pub fn read(journal: &JournalReader, run_dir: &Path) -> Result<Self, JournalError> {
         let stored: Vec<StoredStage> = match journal.settings_history()? {
             Some(json) => serde_json::from_str(&json).map_err(|error| journal.damaged(error))?,
@@ -79,7 +75,7 @@ impl SettingsHistory {
         let (Some(last), Some(latest)) = (stored.last(), stages.last()) else {
             return Ok(Self::default());
         };
-        let infer = || Choices::infer(&latest.config, &last.keys_in_files, &last.derived_rates);
+        let infer = || last.partial_choices.complete(&latest.config);
         let choices = last.choices.clone().unwrap_or_else(infer);
         Ok(Self { stages, choices })
     }
@@ -149,75 +145,9 @@ impl SettingsHistory {
     }
 }
 
-/// Returns `None` if the run ended before it had stored its config.
-fn unrecorded_stage(
-    journal: &JournalReader,
-    run_dir: &Path,
-) -> Result<Option<StoredStage>, JournalError> {
-    let file = match fs::read_to_string(run_dir.join(CONFIG_FILE)) {
-        Ok(file) => file,
-        Err(_) if journal.steps(0)?.is_empty() => return Ok(None),
-        Err(_) => "run.name = 'unknown'".to_owned(),
-    };
-    Ok(Some(StoredStage {
-        // The user may have edited or deleted the file, so the journal decides what it knows.
-        config: with_fingerprint(&file, &journal.config()?),
-        digests: StageDigests {
-            dataset: journal.dataset_digest()?,
-            ..StageDigests::default()
-        },
-        ..StoredStage::default()
-    }))
-}
-
-/// Returns `config` with the values of `fingerprint`, which has only some of its keys.
-fn with_fingerprint(config: &str, fingerprint: &str) -> String {
-    match (config.parse::<Table>(), fingerprint.parse::<Table>()) {
-        (Ok(mut config), Ok(fingerprint)) => {
-            overlay(&mut config, fingerprint);
-            config.remove(UNSET);
-            config.to_string()
-        }
-        _ => config.to_owned(),
-    }
-}
-
-fn kinds(rewards: &[Value]) -> Vec<Option<&Value>> {
-    rewards.iter().map(|reward| reward.get("kind")).collect()
-}
-
-fn overlay(base: &mut Table, top: Table) {
-    for (key, value) in top {
-        match (base.get_mut(&key), value) {
-            (Some(Value::Table(section)), Value::Table(values)) => section.extend(values),
-            // A fingerprint lacks some keys that a reward needs, such as a judge's URL.
-            (Some(Value::Array(rewards)), Value::Array(recorded))
-                if kinds(rewards) == kinds(&recorded) =>
-            {
-                for pair in rewards.iter_mut().zip(recorded) {
-                    if let (Value::Table(reward), Value::Table(values)) = pair {
-                        reward.extend(values);
-                    }
-                }
-            }
-            (_, value) => drop(base.insert(key, value)),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_fingerprint_leaves_a_reward_the_keys_that_it_lacks() {
-        let judge = |keys: &str| format!("reward = [{{kind = 'judge', {keys}}}]");
-        let merged = with_fingerprint(&judge("url = 'u', weight = 2"), &judge("weight = 1"));
-        assert_eq!(
-            merged.parse::<Table>(),
-            judge("url = 'u', weight = 1").parse()
-        );
-    }
 
     #[test]
     fn each_step_has_the_config_that_it_was_trained_with() {

@@ -2,7 +2,6 @@
 //! completion themselves, such as the environments of a training run.
 
 use serde_json::{Map, Value};
-use tina_model::TemplateDialect;
 use tina_model::{PositionLogProbs, Tokenizer};
 use tina_net::http::now;
 use tina_proto::v1::{Completion, SamplingParams};
@@ -52,18 +51,6 @@ fn check_for_environment(fields: Fields<'_>, format: &ChatFormat) -> Result<(), 
     Ok(())
 }
 
-/// Removes the fields that earlier releases didn't give to the chat template, so that their runs keep
-/// their prompts.
-fn as_in_earlier_releases(body: &Map<String, Value>) -> Map<String, Value> {
-    let mut body = body.clone();
-    body.retain(|name, value| match name.as_str() {
-        "documents" | "enable_thinking" => false,
-        "reasoning_effort" => value == "none",
-        _ => true,
-    });
-    body
-}
-
 /// A validated request to `/v1/chat/completions`.
 #[derive(Debug)]
 pub struct ChatRequest {
@@ -91,12 +78,11 @@ impl ChatRequest {
     ) -> Result<Self, ApiError> {
         let fields = Fields(body);
         check_for_environment(fields, format)?;
-        let plan = match format.text.dialect {
-            TemplateDialect::Transformers => request::chat_with(body, format, None, encode)?,
-            TemplateDialect::Legacy => {
-                request::chat_with(&as_in_earlier_releases(body), format, None, encode)?
-            }
-        };
+
+        let mut passed = body.clone();
+        passed.retain(|name, value| format.text.dialect.passes_request_field(name, value));
+        let plan = request::chat_with(&passed, format, None, encode)?;
+
         let model = fields.get("model")?.unwrap_or_default();
         let writer = Box::new(CompletionWriter);
         Ok(Self {

@@ -145,7 +145,7 @@ fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
     [
         worker.worker_id.clone(),
         device.to_owned(),
-        worker.current_state().name().to_owned(),
+        worker.state_code().name().to_owned(),
         format!("{:.0}", worker.tokens_per_busy_second),
         words::clock(worker.busy_seconds),
         words::clock(worker.idle_seconds),
@@ -180,7 +180,7 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
     if !hidden.is_empty() {
         let mut counts = BTreeMap::<&str, usize>::new();
         for worker in hidden {
-            *counts.entry(worker.current_state().name()).or_default() += 1;
+            *counts.entry(worker.state_code().name()).or_default() += 1;
         }
         let counts = counts
             .iter()
@@ -189,7 +189,7 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
         lines.push(format!("other workers: {counts}; --json lists all"));
     }
 
-    shown.retain(|worker| worker.state != worker.current_state().name());
+    shown.retain(|worker| worker.state != worker.state_code().name());
     shown.sort_by_key(|worker| urgency(worker));
     for worker in shown.into_iter().take(MAX_MESSAGES) {
         let state = shorten(&worker.state, MAX_MESSAGE_CHARACTERS);
@@ -200,7 +200,7 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
 /// Orders the workers for a table that has no room for all: those in trouble come first, and those
 /// that are gone last, because spot machines leave many of them behind.
 fn urgency(worker: &v1::WorkerStatus) -> u8 {
-    match worker.current_state() {
+    match worker.state_code() {
         WorkerState::Refused | WorkerState::Failing | WorkerState::Unresponsive => 0,
         WorkerState::Lost => 2,
         WorkerState::Left => 3,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tina_net::client::{STREAM_OPEN_DEADLINE, reason, status_client};
-use tina_proto::v1::{self, Phase, RunStatus};
+use tina_proto::v1::{self, RunStatus};
 use tina_run::{EndReason, folder::is_locked_by_coordinator};
 use tokio::time::{sleep, timeout};
 use tonic::Request;
@@ -11,7 +11,10 @@ use tonic::Request;
 use super::{Format, NotStarted, Source, find, show};
 use crate::{
     Failure,
-    cluster::target::{Coordinator, Target},
+    cluster::{
+        target::{Coordinator, Target},
+        upgrade::upgrade_status,
+    },
     terminal::progress::Progress,
 };
 
@@ -122,8 +125,8 @@ async fn stream(coordinator: &Coordinator, printer: &mut Printer) -> Result<RunS
 
     let mut last = None;
     while let Some(status) = reports.message().await.map_err(|status| reason(&status))? {
-        // The coordinators of earlier releases report only the phase.
-        if status.end.is_some() || matches!(status.phase(), Phase::Done | Phase::Failed) {
+        let status = upgrade_status(status);
+        if status.end.is_some() {
             last = Some(status);
         } else {
             printer.update(&status)?;

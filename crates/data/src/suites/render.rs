@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tina_config::{PromptStyle, Repair, RunConfig};
-use tina_model_files::{TemplateDialect, TextModel};
+use tina_model_files::TextModel;
 use tina_reply::ReplyStart;
 
 use super::{Suite, read::read};
@@ -31,9 +31,8 @@ impl Suite {
         base_model: &TextModel,
         limit: usize,
     ) -> Result<RenderedSuite, DataError> {
-        // A run of an earlier release is evaluated on the prompts that it began with.
         let mut config = config.clone();
-        if base_model.dialect == TemplateDialect::Legacy && config.data.repairs.is_empty() {
+        if base_model.dialect.repairs_suites() && config.data.repairs.is_empty() {
             config.data.repairs = Repair::ALL.to_vec();
         }
         let mut rows = read(self, &config, limit)?;

@@ -1,10 +1,11 @@
-//! Converts messages and variables to the values that a template sees.
+//! The rules by which prompts are made, which include the values that a template sees. No other module
+//! knows how the dialects differ.
 
-use minijinja::value::Value;
+use minijinja::{Environment, value::Value};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::python;
+use super::{json, python, with_line_feeds};
 
 /// The rules by which a model's chat template and special tokens are read and rendered. A run records
 /// its dialect, and keeps it when it is resumed or forked.
@@ -20,6 +21,54 @@ pub enum TemplateDialect {
 }
 
 impl TemplateDialect {
+    /// Returns the dialect of a stored run, which may have recorded none.
+    pub fn from_recorded(recorded: Option<Self>) -> Self {
+        recorded.unwrap_or(Self::Legacy)
+    }
+
+    /// Whether a `tool_use` template replaces the default one if there are tools.
+    pub(crate) fn has_tool_use_templates(self) -> bool {
+        self == Self::Transformers
+    }
+
+    /// Whether a template gets every named special token, and not only those of a text model.
+    pub(crate) fn has_all_special_tokens(self) -> bool {
+        self == Self::Transformers
+    }
+
+    /// Whether a grammar makes the model write a call's arguments as JSON, whatever its template does.
+    pub fn needs_json_arguments(self) -> bool {
+        self == Self::Legacy
+    }
+
+    /// Whether all repairs apply to an evaluation's suite unless the config names some.
+    pub fn repairs_suites(self) -> bool {
+        self == Self::Legacy
+    }
+
+    /// Whether a field of a chat request may reach the template, and so change the prompt.
+    pub fn passes_request_field(self, name: &str, value: &Json) -> bool {
+        match (self, name) {
+            (Self::Legacy, "documents" | "enable_thinking") => false,
+            (Self::Legacy, "reasoning_effort") => value == "none",
+            _ => true,
+        }
+    }
+
+    /// Installs the dialect's filters, and returns the source that it compiles for `template`.
+    pub(super) fn prepare(self, environment: &mut Environment<'static>, template: &str) -> String {
+        match self {
+            Self::Transformers => {
+                python::install(environment);
+                with_line_feeds(template)
+            }
+            Self::Legacy => {
+                environment.add_filter("tojson", json::legacy_dumps);
+                template.to_owned()
+            }
+        }
+    }
+
     /// `transformers` drops a message's null fields, and gives its reasoning the names
     /// `reasoning_content` and `thinking`.
     pub(super) fn message(self, message: &Json) -> Value {

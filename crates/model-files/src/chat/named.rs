@@ -19,7 +19,7 @@ pub(crate) struct NamedTemplates {
 impl NamedTemplates {
     /// Returns the source of the one template, or `None` if the model has none.
     pub(crate) fn join(self, dialect: TemplateDialect) -> Option<String> {
-        if dialect == TemplateDialect::Legacy {
+        if !dialect.has_tool_use_templates() {
             return self.default;
         }
         let Some(tool_use) = self.tool_use else {

@@ -405,7 +405,7 @@ fn special_tokens(gguf: &GgufFile, dialect: TemplateDialect) -> Result<Vec<(Stri
         ("unk_token", "unknown"),
         ("pad_token", "padding"),
     ];
-    if dialect == TemplateDialect::Transformers {
+    if dialect.has_all_special_tokens() {
         // The misspelling is part of the format.
         names.extend([("sep_token", "seperator"), ("mask_token", "mask")]);
     }

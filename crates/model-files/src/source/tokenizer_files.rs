@@ -14,7 +14,7 @@ pub(super) const SPECIAL_TOKENS_MAP: &str = "special_tokens_map.json";
 pub const TEMPLATE: &str = "chat_template.jinja";
 pub(super) const TOOL_USE_TEMPLATE: &str = "additional_chat_templates/tool_use.jinja";
 
-/// The special tokens of a text model. They are the only ones in [`TemplateDialect::Legacy`].
+/// The special tokens of a text model.
 pub(crate) const TEXT_TOKENS: [&str; 6] = [
     "bos_token",
     "eos_token",
@@ -73,7 +73,7 @@ pub(crate) fn special_tokens(
 ) -> Result<Vec<(String, String)>> {
     let config = read_json(&folder.join(TOKENIZER_CONFIG))?;
     let mut tokens = Vec::new();
-    if dialect == TemplateDialect::Legacy {
+    if !dialect.has_all_special_tokens() {
         for name in TEXT_TOKENS {
             set_token(&mut tokens, name, &config[name]);
         }

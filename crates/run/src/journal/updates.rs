@@ -14,6 +14,7 @@ use super::{
     JournalError, JournalReader, checksums,
     write::{delete_groups, insert},
 };
+use crate::upgrade::batch::last_replacements;
 
 /// The batch of a step, as the learner received it. The step's config is in
 /// [`crate::settings_history`].
@@ -114,20 +115,6 @@ impl JournalReader {
         }
         Ok(groups)
     }
-}
-
-/// Infers the batch of a step without a record from its sorted groups: each position in the batch
-/// has the last group that dynamic sampling put there.
-fn last_replacements<'a>(
-    groups: impl Iterator<Item = &'a GroupId>,
-    config: &RunConfig,
-) -> Vec<GroupId> {
-    let batch_size = config.algorithm.prompts_per_step.max(1);
-    let mut by_position = BTreeMap::new();
-    for group in groups {
-        by_position.insert(group.number() % batch_size, *group);
-    }
-    by_position.into_values().collect()
 }
 
 pub(super) fn write(

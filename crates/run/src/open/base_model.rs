@@ -13,6 +13,7 @@ use crate::{
     folder::{ADAPTERS, CHAT_TEMPLATE_FILE},
     open::{Origin, Run, RunError, adapter_template, origin::chat_template},
     provenance::Provenance,
+    upgrade::stop_tokens,
 };
 
 const OTHER_TOKENIZER: &str = "its tokenizer differs";
@@ -94,10 +95,7 @@ impl Run {
             return Some(OTHER_TOKENIZER.to_owned());
         }
         text.special_tokens.clone_from(&origin.special_tokens);
-        text.stop_token_ids = origin
-            .clone()
-            .with_corrected_stop_tokens(text)
-            .stop_token_ids;
+        text.stop_token_ids = stop_tokens::correct(origin.clone(), text).stop_token_ids;
         None
     }
 

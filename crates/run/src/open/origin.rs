@@ -15,6 +15,7 @@ use crate::{
     journal::{JournalError, JournalReader, JournalWrite},
     open::{HubCommits, RunError, hub_commits::is_pinned, template_warning},
     provenance::{Provenance, ProvenanceError},
+    upgrade::stop_tokens,
 };
 
 /// The journal stores this as JSON with these field names.
@@ -52,27 +53,10 @@ impl Origin {
         }
     }
 
-    /// Earlier releases stopped at a token that also ends the reasoning, and not at the one that ends
-    /// a tool call. Correcting that is no change of the model's stop tokens.
-    pub(super) fn with_corrected_stop_tokens(mut self, text: &TextModel) -> Self {
-        let format = text.tokenizer.reply_format();
-        let decode = |id: &u32| text.tokenizer.decode(&[*id], false).unwrap_or_default();
-        let (then, now) = (&self.stop_token_ids, &text.stop_token_ids);
-
-        let mut added = now.iter().filter(|id| !then.contains(id)).map(decode);
-        let mut removed = then.iter().filter(|id| !now.contains(id)).map(decode);
-        if added.all(|token| format.end_tokens().contains(&token))
-            && removed.all(|token| !token.is_empty() && format.delimits_text(&token))
-        {
-            self.stop_token_ids.clone_from(now);
-        }
-        self
-    }
-
     /// Returns the dialect of a stored run's prompts, given the result of [`Self::read`].
     pub fn template_dialect(origin: Option<&Self>) -> TemplateDialect {
         let recorded = origin.and_then(|origin| origin.template_dialect);
-        recorded.unwrap_or(TemplateDialect::Legacy)
+        TemplateDialect::from_recorded(recorded)
     }
 }
 
@@ -183,7 +167,7 @@ impl RunRecord {
             rows_digest: data.rows_digest(),
             initial_adapter,
         };
-        let earlier = earlier.map(|earlier| earlier.with_corrected_stop_tokens(text));
+        let earlier = earlier.map(|earlier| stop_tokens::correct(earlier, text));
         let mut base_model = text.clone();
         base_model.set_chat(own_template.cloned());
         Ok(Self {

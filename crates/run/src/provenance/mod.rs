@@ -1,10 +1,8 @@
 //! What an adapter was trained on: its run, its base model and its prompts. The record is a file in
 //! the adapter's folder, so it stays with a copy.
 //!
-//! `prompt_set` has the prompts' hashes, `history` collects them during a run, and `from_journal`
-//! reconstructs the record for adapters of earlier releases.
+//! `prompt_set` has the prompts' hashes, and `history` collects them during a run.
 
-mod from_journal;
 mod history;
 mod prompt_set;
 
@@ -91,7 +89,7 @@ impl Provenance {
     pub fn find(folder: &Path) -> Result<Option<Self>, ProvenanceError> {
         match Self::read_folder(folder)? {
             Some(recorded) => Ok(Some(recorded)),
-            None => from_journal::reconstruct(folder),
+            None => crate::upgrade::provenance::reconstruct(folder),
         }
     }
 

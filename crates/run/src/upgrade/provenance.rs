@@ -8,14 +8,14 @@ use std::{
 
 use tina_base::RoundId;
 
-use super::{PromptHash, Provenance, ProvenanceError};
 use crate::{
     folder::{ADAPTERS, JOURNAL_FILE},
     journal::JournalReader,
+    provenance::{PromptHash, Provenance, ProvenanceError},
 };
 
 /// Follows `lora.init_from` from run to run, and collects the prompts that each of them trained on.
-pub(super) fn reconstruct(adapter: &Path) -> Result<Option<Provenance>, ProvenanceError> {
+pub(crate) fn reconstruct(adapter: &Path) -> Result<Option<Provenance>, ProvenanceError> {
     let mut found: Option<Provenance> = None;
     let mut next = Some(adapter.to_owned());
     // An overwritten run may have started from one of its own descendants.
