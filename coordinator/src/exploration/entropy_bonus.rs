@@ -29,5 +29,5 @@ fn failure_rate(config: &RunConfig, group: &Group, seen: &ScoresByReward) -> f64
     if all.span() == 0.0 {
         return f64::from(!group.iter().any(|one| one.correct));
     }
-    excess(all.highest, own.mean()) / all.span()
+    excess(all.highest, own.on_scale_of(all).mean()) / all.span()
 }

@@ -21,12 +21,18 @@ pub(super) struct Scores {
     pub(super) highest: f64,
     sum: f64,
     count: usize,
+    correct: usize,
+    /// Whether each score is 1 for a correct completion and 0 for any other.
+    pub(super) is_correctness: bool,
 }
 
 impl Scores {
     /// Returns `None` if no completion has a score.
     pub(super) fn of_group(config: &RunConfig, group: &Group) -> Option<Self> {
-        let values = Vec::from_iter(of_completions(config, group).into_iter().flatten());
+        let scores = of_completions(config, group);
+        let values = Vec::from_iter(scores.iter().copied().flatten());
+        let scored = group.iter().zip(&scores);
+        let correct = scored.filter(|(one, score)| one.correct && score.is_some());
         let reward = group
             .iter()
             .find_map(|one| deciding_reward(&one.rewards, Some(config)));
@@ -40,7 +46,24 @@ impl Scores {
             highest: values.iter().copied().reduce(f64::max)?,
             sum: values.iter().sum(),
             count: values.len(),
+            correct: correct.count(),
+            is_correctness: goes_by_correctness(config, group),
         })
+    }
+
+    /// A function may omit `acc` for a whole group of malformed completions. Once `other` scores of
+    /// that reward go by correctness, these must too.
+    pub(super) fn on_scale_of(&self, other: &Self) -> Self {
+        if !other.is_correctness {
+            return self.clone();
+        }
+        Self {
+            lowest: f64::from(self.correct == self.count),
+            highest: f64::from(self.correct > 0),
+            sum: self.correct as f64,
+            is_correctness: true,
+            ..self.clone()
+        }
     }
 
     pub(super) fn mean(&self) -> f64 {
@@ -59,10 +82,13 @@ pub(super) fn by_reward(parts: impl Iterator<Item = Scores>) -> ScoresByReward {
     let mut merged = ScoresByReward::new();
     for part in parts {
         if let Some(whole) = merged.get_mut(&part.reward) {
+            let part = part.on_scale_of(whole);
+            *whole = whole.on_scale_of(&part);
             whole.lowest = whole.lowest.min(part.lowest);
             whole.highest = whole.highest.max(part.highest);
             whole.sum += part.sum;
             whole.count += part.count;
+            whole.correct += part.correct;
         } else {
             merged.insert(part.reward.clone(), part);
         }
@@ -80,16 +106,11 @@ pub(super) fn of_batch(config: &RunConfig, batch: &[Group]) -> ScoresByReward {
 
 /// Returns the score of each completion, or `None` for an unscored one.
 pub(super) fn of_completions(config: &RunConfig, group: &Group) -> Vec<Option<f64>> {
-    let outcomes = group
-        .iter()
-        .map(|one| Outcome::from_completion(one, Some(config)));
-    let outcomes = Vec::from_iter(outcomes);
-    // A function may omit `acc` for a malformed completion, but a group's scores need one scale.
-    let states_correctness = outcomes.iter().any(|outcome| outcome.states_correctness);
-    let goes_by_correctness = states_correctness && !has_task_metric(config, group);
+    let goes_by_correctness = goes_by_correctness(config, group);
 
     let mut scores = Vec::with_capacity(group.len());
-    for (completion, outcome) in group.iter().zip(outcomes) {
+    for completion in group {
+        let outcome = Outcome::from_completion(completion, Some(config));
         scores.push(match outcome.reward {
             _ if !completion.judged => None,
             None => None,
@@ -99,6 +120,14 @@ pub(super) fn of_completions(config: &RunConfig, group: &Group) -> Vec<Option<f6
         });
     }
     scores
+}
+
+/// A function may omit `acc` for a malformed completion, but a group's scores need one scale.
+fn goes_by_correctness(config: &RunConfig, group: &Group) -> bool {
+    let states_correctness = group
+        .iter()
+        .any(|one| Outcome::from_completion(one, Some(config)).states_correctness);
+    states_correctness && !has_task_metric(config, group)
 }
 
 /// A metric such as chrF is the task's goal and no partial credit. Good completions rarely reach 1.

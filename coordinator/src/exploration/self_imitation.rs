@@ -21,6 +21,7 @@ const WARMUP_SUCCESSES: f64 = 64.0;
 pub(super) struct Success {
     target: v1::TrainingGroup,
     score: f64,
+    is_correct: bool,
     group: Scores,
 }
 
@@ -50,6 +51,7 @@ impl Success {
         (excess(score, scores.mean()) > 0.0).then(|| Self {
             target: sft_target(config, recorded, best),
             score,
+            is_correct: best.correct,
             group: scores,
         })
     }
@@ -67,7 +69,18 @@ impl Success {
         let (Some(present), Some(seen)) = (present.get(reward), seen.get(reward)) else {
             return 0.0;
         };
-        excess(self.score, self.group.lowest.max(present.mean())) / (seen.highest - seen.lowest)
+        let score = if seen.is_correctness {
+            f64::from(self.is_correct)
+        } else {
+            self.score
+        };
+
+        let worst = self.group.on_scale_of(seen).lowest;
+        let lead = excess(score, worst.max(present.on_scale_of(seen).mean()));
+        if lead == 0.0 {
+            return 0.0;
+        }
+        lead / (seen.highest - seen.lowest)
     }
 }
 

@@ -182,18 +182,36 @@ fn explore(config: &RunConfig, group: Group) -> (f64, Option<u32>) {
     (first.groups[0].entropy_coef, token)
 }
 
+fn group_with_acc(config: &RunConfig, scores: [f64; 4], accuracies: [Option<f64>; 4]) -> Group {
+    let mut group = group("r", scores, 0.0);
+    for (one, accuracy) in group.iter_mut().zip(accuracies) {
+        let one = Arc::make_mut(one);
+        one.rewards[0].metrics = Vec::from_iter(accuracy.map(|value| ("acc".into(), value)));
+        one.correct = is_correct(&one.rewards[0], config.reward.first());
+    }
+    group
+}
+
+#[test]
+fn groups_without_acc_go_by_correctness_if_others_of_their_reward_do() {
+    let config = config_with("kind = 'python', path = 'r.py'");
+    let malformed = group_with_acc(&config, [-1.0, 0.1, -1.0, -1.0], [None; 4]);
+    let wrong = group_with_acc(&config, [0.1; 4], [Some(0.0); 4]);
+    let mut batch = vec![malformed; 64];
+    batch.insert(32, wrong);
+
+    let mut exploration = Exploration::default();
+    let first = record(&exploration, &config, 1, &batch);
+    assert!(first.groups.iter().all(|group| group.entropy_coef == 2.0));
+    exploration.add_step(&config, 1, &first, &batch);
+    assert_eq!(record(&exploration, &config, 2, &batch[..32]).imitated, []);
+}
+
 #[test]
 fn acc_decides_on_success_whatever_the_score() {
     let config = config_with("kind = 'python', path = 'r.py'");
-    let with_acc = |scores, accuracies: [Option<f64>; 4]| {
-        let mut group = group("r", scores, 0.0);
-        for (one, accuracy) in group.iter_mut().zip(accuracies) {
-            let one = Arc::make_mut(one);
-            one.rewards[0].metrics = Vec::from_iter(accuracy.map(|value| ("acc".into(), value)));
-            one.correct = is_correct(&one.rewards[0], config.reward.first());
-        }
-        explore(&config, group)
-    };
+    let with_acc =
+        |scores, accuracies| explore(&config, group_with_acc(&config, scores, accuracies));
     let (wrong, correct) = (Some(0.0), Some(1.0));
 
     assert_eq!(with_acc([0.0, 0.1, 0.0, 2.0], [wrong; 4]), (2.0, None));
