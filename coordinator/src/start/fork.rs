@@ -351,6 +351,9 @@ pub(crate) fn refuse_unless_forkable(
         return Ok(());
     };
     let resumable = journal.check_resumable(fingerprint, None);
+    if resumable.is_ok() {
+        check_trained_stages(earlier, &inputs.config)?;
+    }
     let Err(JournalError::Changed {
         message,
         can_fork: true,
@@ -381,6 +384,27 @@ pub(crate) fn refuse_unless_forkable(
         can_fork: false,
     }
     .into())
+}
+
+/// A run that began without a reward may change `sft.steps`, but its trained steps keep their stages.
+fn check_trained_stages(earlier: &EarlierStart, config: &RunConfig) -> Result<(), JournalError> {
+    for step in 1..=earlier.steps_done {
+        if let Some(trained) = earlier.settings.config_of(step)
+            && trained.stage(step) != config.stage(step)
+        {
+            let was = earlier.settings.latest().unwrap_or(trained).sft.steps;
+            return Err(JournalError::Changed {
+                message: format!(
+                    "{}: sft.steps: was {was}, is {}, but step {step} has already been trained in another \
+                     stage. Restore the old value, or start a new run",
+                    config.run_dir().display(),
+                    config.sft.steps
+                ),
+                can_fork: false,
+            });
+        }
+    }
+    Ok(())
 }
 
 fn refusal(parent: &ForkSource, source: ForkRefusal) -> CoordinatorError {
