@@ -89,6 +89,17 @@ def test_a_layer_that_peft_would_skip_is_trained_only_if_it_was_before(
         trained_layers(runner, targets[:1], b=0.0)
 
 
+def test_training_goes_on_if_peft_cannot_be_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise TypeError("an unexpected keyword argument")
+
+    runner, targets = loaded("llama", tmp_path)
+    monkeypatch.setattr(coverage, "lost_by_peft", fail)
+    assert trained_layers(runner, targets, b=0.0) == {target["path"] for target in targets}
+    [warning] = runner.take_warnings()
+    assert "upgrade PEFT" in warning
+
+
 def test_positions_that_do_not_start_at_zero_are_left_to_the_model(tmp_path: Path) -> None:
     runner, _ = loaded("roberta", tmp_path)
     sampled = runner.advance(0, None, [[1, probe.TEXTS[0]]], [], None)

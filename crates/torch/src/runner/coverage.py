@@ -38,7 +38,12 @@ def freeze_lost_layers(policy: Policy, paths: list[str]) -> list[str]:
     These layers stay in the adapter with a B of zero, so that its tensors don't depend on the version of PEFT. One that
     has been trained before goes on training.
     """
-    lost = lost_by_peft(policy.model, paths)
+    try:
+        lost = lost_by_peft(policy.model, paths)
+    except Exception as error:
+        # The function is internal to PEFT, and fails if that is too old for the installed transformers.
+        return [f"Tina can't check that PEFT will load all of the adapter's layers ({error}); upgrade PEFT"]
+
     policy.frozen.update(lost)
     if not lost:
         return []
