@@ -123,12 +123,11 @@ def log_probs(model: Any) -> torch.Tensor:
     return logits.log_softmax(-1).gather(1, tokens[0, 1:, None])[:, 0]
 
 
-def load_as_a_user_would() -> Any:
-    config = transformers.AutoConfig.from_pretrained("model")
-    # Tina's own backends implement Qwen3.5, and name its layers as the checkpoint does (docs/models.md).
-    if type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING and config.model_type != "qwen3_5":
-        return transformers.AutoModelForCausalLM.from_pretrained("model", dtype=torch.float32)
-    return transformers.AutoModelForMultimodalLM.from_pretrained("model", dtype=torch.float32)
+def load_as_a_user_would(adapter: Path) -> Any:
+    """Loads the base model with the class that the adapter names, which is also that of an export's README."""
+    mapping = json.loads((adapter / "adapter_config.json").read_text()).get("auto_mapping", {})
+    auto_class = getattr(transformers, mapping.get("base_model_class", "AutoModelForCausalLM"))
+    return auto_class.from_pretrained("model", dtype=torch.float32)
 
 
 def require(condition: bool, problem: str) -> None:
@@ -146,7 +145,7 @@ def train_and_compare() -> str:
 
     adapter = "run/adapters/latest"
     [own] = tina("logprobs", "--model", "model", "--adapter", adapter, "--dtype", "f32", "tokens.jsonl")
-    base = load_as_a_user_would()
+    base = load_as_a_user_would(Path(adapter))
     without_adapter = log_probs(base).detach()
     adapted = peft.PeftModel.from_pretrained(base, adapter, is_trainable=True).eval()
     expected = log_probs(adapted)

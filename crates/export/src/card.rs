@@ -70,6 +70,7 @@ pub(crate) struct ModelCard<'a> {
     /// The caveat about held-out examples that an earlier stage was trained on.
     pub(crate) overlap: Option<String>,
     pub(crate) form: ExportKind,
+    pub(crate) auto_class: &'a str,
     pub(crate) merged: Option<MergedWeights>,
     /// The name of the exported file or folder.
     pub(crate) name: String,
@@ -425,6 +426,7 @@ mod tests {
             is_on_other_model: false,
             overlap: None,
             form: ExportKind::Folder,
+            auto_class: "AutoModelForImageTextToText",
             merged: None,
             name: "game".to_owned(),
             prompt: &ExportPrompt::read(&config, None, None, &drop).unwrap(),
@@ -437,6 +439,7 @@ mod tests {
             "tags: [grpo, lora, tina]",
             "model.gguf, trained with Tina",
             "| environment | python3 game.py |",
+            "model = AutoModelForImageTextToText.from_pretrained(\"game\")",
             "| teacher | model.gguf, with an adapter |",
             "trained in the environment `python3 game.py`",
         ] {

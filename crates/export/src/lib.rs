@@ -156,6 +156,7 @@ fn write_card(
         is_on_other_model: written.is_on_other_model,
         overlap: written.overlap.clone(),
         form,
+        auto_class: &written.auto_class,
         merged: written.merged,
         name: target.name(),
         prompt: &written.prompt,

@@ -247,6 +247,7 @@ impl<'a> ExportSource<'a> {
         Ok(Written {
             prompt,
             model,
+            auto_class: AdapterFolder::open(folder)?.auto_class().to_owned(),
             merged: None,
             is_on_other_model: false,
             overlap,
@@ -290,6 +291,7 @@ impl<'a> ExportSource<'a> {
         Ok(Written {
             prompt,
             merged: Some(MergedWeights::measure(&export, written.weights.as_ref())?),
+            auto_class: written.text.config.auto_class().to_owned(),
             model: Some(written.text),
             is_on_other_model: base.is_different,
             overlap,
@@ -303,6 +305,8 @@ pub(crate) struct Written {
     /// The tokenizer and the chat template as other programs will find them, or `None` if the base
     /// model of an adapter isn't available.
     pub(crate) model: Option<TextModel>,
+    /// The class of transformers that loads the model, or an adapter's base model.
+    pub(crate) auto_class: String,
     pub(crate) merged: Option<MergedWeights>,
     /// Whether `--model` named another base model than the one that was trained on.
     pub(crate) is_on_other_model: bool,

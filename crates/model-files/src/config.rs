@@ -26,7 +26,7 @@ pub use mixers::{LayerKind, Recurrent, SlidingWindow};
 pub use names::{StoredMatrix, StoredTensor, TensorNames, is_unused_tensor};
 pub use rope::{RopeScaling, RopeVariant};
 pub use tina_kernels::rows::Activation;
-pub use transformers::TransformersModel;
+pub use transformers::{CAUSAL_LM_CLASS, TransformersModel};
 
 /// Everything that is needed to build a decoder, except its weights.
 #[derive(Clone, Debug, PartialEq)]

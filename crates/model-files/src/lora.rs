@@ -6,6 +6,7 @@ use itertools::Itertools as _;
 use serde_json::json;
 
 use crate::{
+    CAUSAL_LM_CLASS,
     config::{FAMILIES, ModelConfig, StoredMatrix},
     error::{ModelError, Result},
     source::ModelSource,
@@ -162,7 +163,7 @@ impl LoraConfig {
         } else {
             json!(self.alpha)
         };
-        let config = json!({
+        let mut config = json!({
             "peft_type": "LORA",
             "task_type": "CAUSAL_LM",
             "base_model_name_or_path": base_model,
@@ -178,6 +179,12 @@ impl LoraConfig {
             "inference_mode": true,
             "modules_to_save": null,
         });
+        if model.auto_class() != CAUSAL_LM_CLASS {
+            config["auto_mapping"] = json!({
+                "base_model_class": model.auto_class(),
+                "parent_library": "transformers",
+            });
+        }
         format!("{config:#}\n")
     }
 

@@ -139,7 +139,10 @@ impl ModelCard<'_> {
         let mut text = String::new();
         let mut lines = Vec::new();
         let mut arguments = Map::new();
-        let import = "from transformers import AutoModelForCausalLM, AutoTokenizer\n".to_owned();
+        let import = format!(
+            "from transformers import {}, AutoTokenizer\n",
+            self.auto_class
+        );
 
         if self.form == ExportKind::Adapter {
             if self.repository().is_none() {
@@ -150,7 +153,11 @@ impl ModelCard<'_> {
                 );
             }
             lines.extend(["from peft import PeftModel".to_owned(), import]);
-            lines.extend(load(&json!(self.base()), self.revision().as_deref()));
+            lines.extend(load(
+                self.auto_class,
+                &json!(self.base()),
+                self.revision().as_deref(),
+            ));
             lines.push(format!("model = PeftModel.from_pretrained(model, {place})"));
             if self.has_template {
                 let file = json!(format!("{}/chat_template.jinja", self.name));
@@ -160,7 +167,7 @@ impl ModelCard<'_> {
             }
         } else {
             lines.push(import);
-            lines.extend(load(&place, None));
+            lines.extend(load(self.auto_class, &place, None));
         }
 
         // The base model's own sampling defaults apply, unless the export has replaced them.
@@ -224,14 +231,14 @@ impl ModelCard<'_> {
     }
 }
 
-fn load(model: &Value, revision: Option<&str>) -> [String; 2] {
+fn load(auto_class: &str, model: &Value, revision: Option<&str>) -> [String; 2] {
     let model = match revision {
         Some(revision) => format!("{model}, revision={}", json!(revision)),
         None => model.to_string(),
     };
     [
         format!("tokenizer = AutoTokenizer.from_pretrained({model})"),
-        format!("model = AutoModelForCausalLM.from_pretrained({model})"),
+        format!("model = {auto_class}.from_pretrained({model})"),
     ]
 }
 

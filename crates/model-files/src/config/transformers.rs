@@ -17,6 +17,9 @@ use crate::{
     source::digest,
 };
 
+/// The class of transformers that loads a model which has only text.
+pub const CAUSAL_LM_CLASS: &str = "AutoModelForCausalLM";
+
 const ADVICE: &str = "The PyTorch backend can train it: add `--set model.backend=torch`, which keeps a config's \
                       devices, or use `--device torch:cpu` or `--device torch:mps`";
 
@@ -29,6 +32,7 @@ pub struct TransformersModel {
     pub(super) parameters: u64,
     /// The linear layers that LoRA can adapt.
     pub(crate) linears: Vec<LoraTarget>,
+    auto_class: String,
     vocab_size: usize,
     hidden_size: usize,
     layers: usize,
@@ -102,6 +106,15 @@ impl ModelConfig {
     /// Describes the feature that Tina's own backends lack, if only PyTorch can compute the model.
     pub fn missing_feature(&self) -> Option<&str> {
         Some(&self.transformers.as_ref()?.missing)
+    }
+
+    /// Names the class of transformers that loads the model with the layers that its adapters name.
+    pub fn auto_class(&self) -> &str {
+        match &self.transformers {
+            Some(model) => &model.auto_class,
+            None if self.for_text().architecture == self.architecture => CAUSAL_LM_CLASS,
+            None => "AutoModelForImageTextToText",
+        }
     }
 
     /// Rejects a model that only the PyTorch backend can compute.

@@ -117,6 +117,15 @@ impl AdapterFolder {
             || targets.any(|name| name.contains("layers."))
     }
 
+    /// Names the class of transformers that loads the base model with the adapter's layers.
+    pub fn auto_class(&self) -> &str {
+        let named = self.json["auto_mapping"]["base_model_class"].as_str();
+        // The name is written into code, and PEFT's own files name classes of other libraries too.
+        let known = ["AutoModelForImageTextToText", "AutoModelForMultimodalLM"];
+        let named = named.filter(|name| known.contains(name));
+        named.unwrap_or(tina_model_files::CAUSAL_LM_CLASS)
+    }
+
     /// Returns the adapter's base model in the syntax of Tina's config, for example `hf:ORG/NAME`
     /// or a path.
     ///

@@ -159,4 +159,5 @@ def describe(folder: str) -> dict[str, Any]:
         "max_positions": size("max_position_embeddings", size("max_seq_len", DEFAULT_POSITIONS)),
         "parameters": sum(weight.numel() for weight in model.parameters()),
         "linears": adaptable_linears(model),
+        "auto_class": auto_class(config).__name__,
     }
