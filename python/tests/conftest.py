@@ -17,7 +17,7 @@ sys.path.insert(0, str(ROOT / "python"))
 def model(tmp_path_factory):
     """The model's folder. Its tokenizer has one token per character."""
     folder = tmp_path_factory.mktemp("tiny")
-    subprocess.run([sys.executable, ROOT / ".ci/tools/tiny", folder], check=True)
+    subprocess.run([sys.executable, ROOT / ".ci/tiny", folder], check=True)
     return str(folder / "model")
 
 

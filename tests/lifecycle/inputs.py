@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 # A sequence may draw a quantized dtype, which needs widths that are multiples of 32.
-subprocess.run([sys.executable, Path(__file__).resolve().parents[2] / ".ci/tools/tiny", ".", "64"], check=True)
+subprocess.run([sys.executable, Path(__file__).resolve().parents[2] / ".ci/tiny", ".", "64"], check=True)
 Path("other.jsonl").write_text(Path("problems.jsonl").read_text().replace("say", "write"))
 
 # Constrained decoding and GGUF need a byte-level tokenizer.
