@@ -26,11 +26,11 @@ const LAYERS: [(Layer, &str); 5] = [
     (
         Layer::Library,
         "chat config data detect grammar http-client kernels model model-files net proto remote-store \
-         reply results reward run scoring torch verifier",
+         reply results reward run scoring torch trackers verifier",
     ),
     (
         Layer::Core,
-        "coordinator scheduler rollout-worker sampler learner trainer",
+        "coordinator records scheduler rollout-worker sampler learner trainer",
     ),
     (
         Layer::Frontend,

@@ -9,9 +9,8 @@
 //!   script drive it.
 //! - [`services`] has the gRPC services, and `supervise` restarts local processes.
 //! - [`environment`] serves the model calls of multi-turn episodes.
-//! - [`metrics`] computes the records of steps and evaluations, and `replay` finds the prompts of a
-//!   recorded step.
-//! - `store` copies the run to `run.store`, and `trackers` sends its metrics to TensorBoard and W&B.
+//! - `replay` finds the prompts of a recorded step.
+//! - `store` copies the run to `run.store`.
 //! - [`error`] lists what can fail, and [`StopRequests`] counts the user's requests to stop.
 
 mod driver;
@@ -20,14 +19,12 @@ pub mod error;
 pub mod evaluation;
 mod exploration;
 mod initial_policy;
-pub mod metrics;
 mod replay;
 pub mod services;
 mod start;
 mod stop_requests;
 mod store;
 mod supervise;
-mod trackers;
 mod training;
 
 pub use driver::{RunEvent, RunSummary, caller};
@@ -41,5 +38,4 @@ pub use start::{
 };
 pub use stop_requests::StopRequests;
 pub use store::restore;
-pub use trackers::missing_tracker_warning;
 pub use training::{CoordinatorOptions, run};

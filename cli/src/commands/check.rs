@@ -4,9 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use tina_config::{RunConfig, overrides_with_device};
-use tina_coordinator::{
-    Fallbacks, LocalDevices, StartFrom, explain_config, missing_tracker_warning, resolve_settings,
-};
+use tina_coordinator::{Fallbacks, LocalDevices, StartFrom, explain_config, resolve_settings};
 use tina_data::suites::SuiteFinder;
 use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
@@ -156,7 +154,7 @@ fn check_reward_functions(config: &RunConfig) -> Result<(), Failure> {
 }
 
 fn warn_of_settings(config: &RunConfig) {
-    if let Some(warning) = missing_tracker_warning(config) {
+    if let Some(warning) = tina_trackers::missing_tracker_warning(config) {
         eprintln!("warning: {warning}");
     }
     if let Some(warning) = config.nccl_warning() {

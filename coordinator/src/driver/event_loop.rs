@@ -40,6 +40,7 @@ use tina_scoring::{
     advantage::AdvantageFunction,
     failures::{Failure, FailureTracker},
 };
+use tina_trackers::TrackerTasks;
 use tokio::{
     sync::{
         mpsc::{Receiver, UnboundedReceiver, UnboundedSender},
@@ -68,7 +69,6 @@ use crate::{
     services::{Inbound, Shared},
     store::StoreUploader,
     supervise::ProcessExit,
-    trackers::TrackerTasks,
 };
 
 const TICK: Duration = Duration::from_millis(100);

@@ -11,13 +11,14 @@ use tina_model::{ADAPTER_WEIGHTS, LoraConfig, ModelConfig, shared_prefix_len};
 use tina_proto::v1;
 use tina_reply::ReplyStart;
 use tina_results::Comparison;
+use tina_results::statistics::mean;
 use tina_reward::RewardKind;
 use tina_run::{folder::RunFolder, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
 use tina_scoring::NeedsCaller;
 
 use super::{PreparedRun, launch::worker_id, suites};
-use crate::{metrics::mean, services::Limits};
+use crate::services::Limits;
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
 /// learner compare to verify a weight sync. A few tokens suffice, because every weight affects the

@@ -6,6 +6,10 @@ use std::{mem::replace, path::Path, sync::Arc, time::Duration};
 use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal, Phase};
+use tina_records::{
+    add_evaluation,
+    step::{StepContext, step_record},
+};
 use tina_results::{
     advice::{
         caveats,
@@ -25,6 +29,7 @@ use tina_run::{
 };
 use tina_scheduler::{Scheduler, StepDone};
 use tina_scoring::Scorer;
+use tina_trackers::Trackers;
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
     time::Instant,
@@ -34,14 +39,7 @@ use super::{
     RunEvent, RunSummary,
     budget::{self, Budget},
 };
-use crate::{
-    metrics::{
-        add_evaluation,
-        step::{StepContext, step_record},
-    },
-    services::Shared,
-    trackers::Trackers,
-};
+use crate::services::Shared;
 
 /// How often the status is reported while phase and step stay the same.
 const REPORT: Duration = Duration::from_millis(250);

@@ -80,7 +80,12 @@ impl Shutdown {
         self.folder.forget_address();
         if let Some(tasks) = tracker_tasks {
             self.record.save_early(reason.clone(), &summary);
-            tasks.close(&summary, stop_requests).await;
+            let outcome = match &summary {
+                Ok(_) => tina_trackers::Outcome::Succeeded,
+                Err(CoordinatorError::Interrupted(_)) => tina_trackers::Outcome::Interrupted,
+                Err(_) => tina_trackers::Outcome::Failed,
+            };
+            tasks.close(outcome, stop_requests).await;
         }
         self.journal.close().await;
         // Write the reason last. If the disk is full, the files that were just removed make room

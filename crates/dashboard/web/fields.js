@@ -1,5 +1,5 @@
 // Finds every number in the records of steps and evaluations, so that a new field gets a chart by itself.
-// `coordinator/src/trackers/scalars.rs` does the same for TensorBoard and W&B.
+// `crates/trackers/src/scalars.rs` does the same for TensorBoard and W&B.
 
 /**
  * @typedef {object} Field

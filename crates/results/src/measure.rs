@@ -1,7 +1,7 @@
 //! The one figure by which a run's evaluations are compared: the accuracy if the reward is only ever
 //! 0 or 1, and otherwise the mean reward.
 //!
-//! Two properties hold by construction, and `coordinator/src/metrics/properties.rs` tests them:
+//! Two properties hold by construction, and `crates/records/src/properties.rs` tests them:
 //!
 //! - An evaluation that is better on some example and worse on none never loses, because means are
 //!   compared and not the bounds of their intervals.

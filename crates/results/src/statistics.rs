@@ -91,6 +91,12 @@ pub fn pass_at_powers(examples: &[Tally]) -> Vec<v1::PassAtK> {
     powers(min_samples(examples)).filter_map(pass).collect()
 }
 
+/// Returns the mean, or 0 if there are no values.
+pub fn mean(values: impl Iterator<Item = f64>) -> f64 {
+    let (sum, count) = values.fold((0.0, 0u64), |(sum, count), value| (sum + value, count + 1));
+    if count == 0 { 0.0 } else { sum / count as f64 }
+}
+
 /// Averages per-example rewards, with a percentile bootstrap interval over examples.
 pub fn mean_reward(rewards: &[f64]) -> Estimate {
     let (low, high) = bootstrap(rewards);

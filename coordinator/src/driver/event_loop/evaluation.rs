@@ -15,7 +15,7 @@ use tina_run::adapters::AdapterChange;
 use tina_scheduler::{Command, EvalDone, Event};
 
 use super::{EventLoop, TaskResult};
-use crate::metrics::suites::eval_record_with_suites;
+use tina_records::suites::eval_record_with_suites;
 
 /// An evaluation whose completions are all scored and journaled.
 pub(super) struct PendingEvaluation {

@@ -17,6 +17,7 @@ use tina_scheduler::Scheduler;
 use tina_scoring::{
     Controls, ProgramDigests, Scorer, advantage::AdvantageFunction, failures::FailureTracker,
 };
+use tina_trackers::{TrackerTasks, Trackers};
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
     time::Instant,
@@ -33,7 +34,6 @@ use crate::{
     exploration::{self, Exploration, ScoringInputs},
     services::Shared,
     store::{StoreUploader, UploadTask},
-    trackers::{TrackerTasks, Trackers},
 };
 
 /// The event loop's links to the gRPC services, to the user and to its background tasks.
@@ -111,7 +111,10 @@ impl ModeParts {
         let adapters =
             provenance::open_adapters(config, text, origin, folder, journal, resumed, results)
                 .await?;
-        let (trackers, tracker_tasks) = Trackers::start(config, folder, journal, &channels.events);
+        let events = channels.events.clone();
+        let (trackers, tracker_tasks) = Trackers::start(config, folder, journal, move |text| {
+            let _ = events.send(crate::RunEvent::Note(text)); // There may be no subscriber.
+        });
 
         let initial_adapter = origin.initial_adapter.as_ref();
         let input_warnings = provenance::warnings(config, &training);

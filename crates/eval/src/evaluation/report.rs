@@ -8,17 +8,15 @@ use tina_base::{
     digest::{Digest, hex},
 };
 use tina_config::{PromptStyle, RunConfig};
-use tina_coordinator::metrics::{
-    by_source, find_repeats, labels_of, mean, task_metrics, unscored_share,
-};
 use tina_data::Prompt;
 use tina_proto::v1;
+use tina_records::{by_source, find_repeats, labels_of, task_metrics, unscored_share};
 use tina_reply::{ParsedReply, ReasoningMode, ReplyFormat};
 use tina_results::{
     measure::{Measure, format_rewards},
     outcome::{Outcome, deciding_reward},
     repeats::Repeats,
-    statistics::{self, Estimate, Tally, Verdict},
+    statistics::{self, Estimate, Tally, Verdict, mean},
     unscored::short_reason,
 };
 use tina_reward::{

@@ -20,18 +20,18 @@ use tina_scheduler::StepDone;
 use super::{mean, sources::reward_by_source, truncated_share};
 
 /// What a step's metrics depend on besides the step.
-pub(crate) struct StepContext<'a> {
-    pub(crate) config: &'a RunConfig,
+pub struct StepContext<'a> {
+    pub config: &'a RunConfig,
     /// The run's counters at the end of the previous step, and of this one.
-    pub(crate) before: Counters,
-    pub(crate) now: Counters,
+    pub before: Counters,
+    pub now: Counters,
     /// What earlier steps and evaluations have shown of the scale of `eval.reward`.
-    pub(crate) measure: Measure,
+    pub measure: Measure,
 }
 
 /// Fills in the metrics of a step. `prompts` has the prompt of each group of the batch, and then
 /// those of the replaced groups.
-pub(crate) fn step_record(
+pub fn step_record(
     done: StepDone,
     prompts: &[Arc<Prompt>],
     context: &StepContext<'_>,
@@ -293,7 +293,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(in crate::metrics) fn scored(
+    pub(crate) fn scored(
         reward: f64,
         judged: bool,
         tokens: usize,

@@ -39,7 +39,6 @@ use tokio::{
 };
 
 use self::follower::{Change, Follower};
-use crate::{CoordinatorError, RunEvent, RunSummary, StopRequests};
 
 /// How long a run that has ended waits for its trackers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,27 +57,29 @@ enum TrackerError {
     Task(#[from] tokio::task::JoinError),
 }
 
+/// How a run has ended, as far as its trackers need to know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+pub enum Outcome {
     /// The run has finished, or was stopped in good order.
     Succeeded,
     Failed,
+    /// The user has ended the run at once, and so doesn't want to wait.
+    Interrupted,
 }
 
 /// What the trackers' tasks share.
-#[derive(Debug)]
 struct TrackedRun {
     config: Arc<RunConfig>,
     folder: PathBuf,
     journal: Journal,
-    events: UnboundedSender<RunEvent>,
+    show_note: Box<dyn Fn(String) + Send + Sync>,
     /// The warnings that haven't been reported yet.
     warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl TrackedRun {
     fn note(&self, text: String) {
-        let _ = self.events.send(RunEvent::Note(text)); // There may be no subscriber.
+        (self.show_note)(text);
     }
 
     fn warn(&self, text: String) {
@@ -120,18 +121,18 @@ pub fn missing_tracker_warning(config: &RunConfig) -> Option<String> {
 
 /// The event loop's link to the trackers. No method waits.
 #[derive(Debug, Default)]
-pub(crate) struct Trackers {
+pub struct Trackers {
     changes: Vec<UnboundedSender<Change>>,
     warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Trackers {
     /// Starts the trackers of a training run.
-    pub(crate) fn start(
+    pub fn start(
         config: &Arc<RunConfig>,
         folder: &RunFolder,
         journal: &Journal,
-        events: &UnboundedSender<RunEvent>,
+        show_note: impl Fn(String) + Send + Sync + 'static,
     ) -> (Self, Option<TrackerTasks>) {
         let mut trackers = Self::default();
         if config.run.trackers.is_empty() {
@@ -142,7 +143,7 @@ impl Trackers {
             config: config.clone(),
             folder: folder.path().to_owned(),
             journal: journal.clone(),
-            events: events.clone(),
+            show_note: Box::new(show_note),
             warnings: trackers.warnings.clone(),
         });
         let (outcome, _) = watch::channel(None);
@@ -171,12 +172,12 @@ impl Trackers {
     }
 
     /// Call this after a step or an evaluation was given to the journal.
-    pub(crate) fn recorded(&self) {
+    pub fn recorded(&self) {
         self.send(Change::Recorded);
     }
 
     /// Call this after a rollback to `step` was given to the journal.
-    pub(crate) fn rolled_back(&self, step: u64) {
+    pub fn rolled_back(&self, step: u64) {
         self.send(Change::RolledBack(step));
     }
 
@@ -186,15 +187,14 @@ impl Trackers {
         }
     }
 
-    pub(crate) fn take_warnings(&self) -> Vec<String> {
+    pub fn take_warnings(&self) -> Vec<String> {
         take_all(&self.warnings)
     }
 }
 
 /// The trackers' tasks. They outlive the event loop, so that a slow tracker delays neither the
 /// workers' exit nor the last upload to `run.store`.
-#[derive(Debug)]
-pub(crate) struct TrackerTasks {
+pub struct TrackerTasks {
     run: Arc<TrackedRun>,
     outcome: watch::Sender<Option<Outcome>>,
     tasks: Vec<(Tracker, JoinHandle<()>)>,
@@ -202,18 +202,13 @@ pub(crate) struct TrackerTasks {
 
 impl TrackerTasks {
     /// Gives the trackers a limited time to log the rest. A further stop request ends the wait.
-    pub(crate) async fn close(
-        mut self,
-        summary: &Result<RunSummary, CoordinatorError>,
-        mut shutdown: watch::Receiver<StopRequests>,
-    ) {
-        let (outcome, patience) = match summary {
-            Ok(_) => (Outcome::Succeeded, CLOSE_TIMEOUT),
-            Err(CoordinatorError::Interrupted(_)) => (Outcome::Failed, QUIET_WAIT),
-            Err(_) => (Outcome::Failed, CLOSE_TIMEOUT),
+    pub async fn close<T>(mut self, outcome: Outcome, mut stop_requests: watch::Receiver<T>) {
+        let patience = match outcome {
+            Outcome::Succeeded | Outcome::Failed => CLOSE_TIMEOUT,
+            Outcome::Interrupted => QUIET_WAIT,
         };
         self.outcome.send_replace(Some(outcome));
-        shutdown.mark_unchanged();
+        stop_requests.mark_unchanged();
 
         let deadline = Instant::now() + patience;
         for (tracker, task) in &mut self.tasks {
@@ -221,7 +216,7 @@ impl TrackerTasks {
             tokio::select! {
                 biased;
                 _ = &mut *task => continue,
-                Ok(()) = shutdown.changed() => {}
+                Ok(()) = stop_requests.changed() => {}
                 () = announce_and_wait(&self.run, name, deadline) => {}
             }
             // The task's end kills its child process, and releases the journal.
@@ -281,17 +276,16 @@ mod tests {
                 config: Arc::new(config),
                 folder: folder.path().to_owned(),
                 journal,
-                events: mpsc::unbounded_channel().0,
+                show_note: Box::new(drop),
                 warnings: Arc::default(),
             }),
             outcome: watch::channel(None).0,
             tasks: vec![(Tracker::Wandb, tokio::spawn(pending()))],
         };
 
-        let (_stop, shutdown) = watch::channel(StopRequests::default());
+        let (_stop, stop_requests) = watch::channel(());
         let start = Instant::now();
-        let summary = Err(CoordinatorError::NotStarted);
-        tasks.close(&summary, shutdown).await;
+        tasks.close(Outcome::Failed, stop_requests).await;
 
         assert_eq!(start.elapsed().as_secs(), CLOSE_TIMEOUT.as_secs());
         let warnings = messages::warnings(folder.path());

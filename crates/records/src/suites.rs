@@ -12,7 +12,7 @@ use tina_scheduler::EvalDone;
 use super::eval_record;
 
 /// `prompts` has the prompt of each group, and ends with those of `suites`.
-pub(crate) fn eval_record_with_suites(
+pub fn eval_record_with_suites(
     done: &EvalDone,
     prompts: &[Arc<Prompt>],
     suites: &[LoadedSuite],

@@ -3,8 +3,8 @@
 #[cfg(test)]
 mod properties;
 mod sources;
-pub(crate) mod step;
-pub(crate) mod suites;
+pub mod step;
+pub mod suites;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +18,7 @@ use tina_results::{
     measure::{Measure, restate},
     outcome::Outcome,
     repeats::Repeats,
-    statistics::{self, Estimate, Tally},
+    statistics::{self, Estimate, Tally, mean},
     summary::since_last_change,
 };
 use tina_reward::{
@@ -27,19 +27,13 @@ use tina_reward::{
 };
 use tina_scheduler::EvalDone;
 
-/// Returns the mean, or 0 if there are no values.
-pub fn mean(values: impl Iterator<Item = f64>) -> f64 {
-    let (sum, count) = values.fold((0.0, 0u64), |(sum, count), value| (sum + value, count + 1));
-    if count == 0 { 0.0 } else { sum / count as f64 }
-}
-
 fn truncated_share<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> f64 {
     mean(all.map(|scored| f64::from(scored.is_truncated())))
 }
 
 /// Computes the metrics of an evaluation. `prompts` has the prompt of each group. [`add_evaluation`]
 /// then gives it the reward under the run's measure.
-pub(crate) fn eval_record(
+fn eval_record(
     done: &EvalDone,
     prompts: &[Arc<Prompt>],
     config: &RunConfig,
@@ -131,7 +125,7 @@ pub fn unscored_share(outcomes: &[Outcome]) -> f64 {
 
 /// Adds an evaluation to those of a run, in place of any earlier one of its step, and returns it as the
 /// run reads it. `steps` are the recent training steps.
-pub(crate) fn add_evaluation(
+pub fn add_evaluation(
     evals: &mut Vec<v1::EvalRecord>,
     mut record: v1::EvalRecord,
     steps: &[v1::StepRecord],

@@ -180,7 +180,7 @@ impl WandbRun {
 
     /// Returns when the client has uploaded everything.
     pub(super) async fn finish(mut self, outcome: Outcome) -> Result<(), WandbError> {
-        let exit_code = u8::from(outcome == Outcome::Failed);
+        let exit_code = u8::from(outcome != Outcome::Succeeded);
         let request = json!({"call": "finish", "exit_code": exit_code});
         let _: IgnoredAny = self.call(&request).await?;
         let _ = timeout(EXIT_TIMEOUT, self.child.wait()).await;
