@@ -17,7 +17,6 @@ mod driver;
 pub mod environment;
 pub mod error;
 pub mod evaluation;
-mod exploration;
 mod initial_policy;
 mod replay;
 pub mod services;

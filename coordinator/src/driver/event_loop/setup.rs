@@ -4,6 +4,7 @@ use std::{collections::VecDeque, mem::take, sync::Arc};
 
 use tina_config::RunConfig;
 use tina_data::{PromptFrame, SftSchedule};
+use tina_exploration::{Exploration, ScoringInputs};
 use tina_model::TextModel;
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
@@ -31,7 +32,6 @@ use crate::{
         policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles,
         round_tasks::RoundTasks, suites,
     },
-    exploration::{self, Exploration, ScoringInputs},
     services::Shared,
     store::{StoreUploader, UploadTask},
 };
@@ -104,7 +104,8 @@ impl ModeParts {
             programs: history.programs.clone(),
             rows_digest: training.record.origin.rows_digest.clone(),
         };
-        let exploration = exploration::restore(journal, &history.settings, &scoring_inputs).await?;
+        let exploration =
+            tina_exploration::restore(journal, &history.settings, &scoring_inputs).await?;
 
         let origin = &training.record.origin;
         let results = channels.results.clone();

@@ -21,9 +21,9 @@ const SAMPLING_KEYS: [&str; 5] = [
 
 /// Identifies the files and the dataset's fields on which rewards depend, since a resume may edit them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ScoringInputs {
-    pub(crate) programs: ProgramDigests,
-    pub(crate) rows_digest: String,
+pub struct ScoringInputs {
+    pub programs: ProgramDigests,
+    pub rows_digest: String,
 }
 
 impl ScoringInputs {
@@ -35,7 +35,7 @@ impl ScoringInputs {
 }
 
 /// Reads the recent steps, including those from before a fork turned exploration on.
-pub(crate) async fn restore(
+pub async fn restore(
     journal: &Journal,
     settings: &SettingsHistory,
     inputs: &ScoringInputs,

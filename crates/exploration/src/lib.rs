@@ -16,14 +16,14 @@ use tina_config::RunConfig;
 use tina_results::{Completion, Group};
 use tina_run::journal::UpdateRecord;
 
-pub(crate) use self::restore::{ScoringInputs, restore};
+pub use self::restore::{ScoringInputs, restore};
 use self::{scores::ScoresByReward, self_imitation::Success};
 
 /// The recent steps have this many groups. At 4,096 tokens each, their successes take at most 67 MB.
 const WINDOW_GROUPS: u64 = 4096;
 
 #[derive(Debug, Default)]
-pub(crate) struct Exploration {
+pub struct Exploration {
     recent: BTreeMap<u64, FinishedStep>,
 }
 
@@ -37,13 +37,7 @@ struct FinishedStep {
 
 impl Exploration {
     /// Adds the entropy coefficients and the successes to imitate to the record of `batch`.
-    pub(crate) fn apply(
-        &self,
-        config: &RunConfig,
-        step: u64,
-        record: &mut UpdateRecord,
-        batch: &[Group],
-    ) {
+    pub fn apply(&self, config: &RunConfig, step: u64, record: &mut UpdateRecord, batch: &[Group]) {
         if !is_active(config, step) {
             return;
         }
@@ -64,7 +58,7 @@ impl Exploration {
     }
 
     /// Remembers a finished step, and forgets the one that is no longer recent.
-    pub(crate) fn add_step(
+    pub fn add_step(
         &mut self,
         config: &RunConfig,
         step: u64,
