@@ -30,7 +30,7 @@ const LAYERS: [(Layer, &str); 5] = [
     ),
     (
         Layer::Core,
-        "coordinator records scheduler rollout-worker sampler learner trainer",
+        "coordinator environment records scheduler rollout-worker sampler learner trainer",
     ),
     (
         Layer::Frontend,
@@ -42,8 +42,8 @@ const LAYERS: [(Layer, &str); 5] = [
     ),
 ];
 
-/// The coordinator serves the chat API through which RL environments call the model.
-const EXCEPTIONS: [(&str, &str); 1] = [("coordinator", "serve")];
+/// RL environments call the model through the chat API.
+const EXCEPTIONS: [(&str, &str); 1] = [("environment", "serve")];
 
 /// Each crate must not depend on the other crates in its row, not even through a third one.
 const UNREACHABLE: [(&str, &str); 11] = [

@@ -5,12 +5,14 @@ use std::path::PathBuf;
 
 use tina_config::{ConfigError, RunConfig};
 use tina_data::DataError;
+use tina_environment::EnvironmentError;
 use tina_model::ModelError;
 use tina_remote_store::StoreError;
 use tina_run::{EndReason, folder::FolderError, journal::JournalError};
 use tina_scoring::TestCheckError;
 use tokio::task::JoinError;
 
+use crate::services::ServiceError;
 pub use crate::{
     driver::plan::PlanError,
     replay::MissingInput,
@@ -23,7 +25,6 @@ pub use crate::{
         teacher::TeacherError,
     },
 };
-use crate::{environment::EnvironmentError, services::ServiceError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum CoordinatorError {

@@ -8,13 +8,11 @@
 //!   [`tina_scoring`] compute rewards, and reports progress as [`RunEvent`]s. [`caller`] lets a Python
 //!   script drive it.
 //! - [`services`] has the gRPC services, and `supervise` restarts local processes.
-//! - [`environment`] serves the model calls of multi-turn episodes.
 //! - `replay` finds the prompts of a recorded step.
 //! - `store` copies the run to `run.store`.
 //! - [`error`] lists what can fail, and [`StopRequests`] counts the user's requests to stop.
 
 mod driver;
-pub mod environment;
 pub mod error;
 pub mod evaluation;
 mod initial_policy;

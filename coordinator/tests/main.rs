@@ -6,7 +6,6 @@
     reason = "tests fail by panicking"
 )]
 
-mod environment;
 mod prompts;
 mod recipes;
 mod start;

@@ -6,11 +6,9 @@ use futures::{StreamExt as _, stream};
 use tina_base::{digest::sha256, threads};
 use tina_chat::KeptMarkers;
 use tina_config::{AdapterName, RunConfig};
-use tina_coordinator::{
-    environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall},
-    fill_unset, load_config,
-};
+use tina_coordinator::{fill_unset, load_config};
 use tina_data::{Prompt, PromptRenderer};
+use tina_environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 use tina_model::{Decoder, TextModel, Tokenizer};
 use tina_results::Completion;
 use tina_reward::RewardScore;

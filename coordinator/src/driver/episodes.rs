@@ -10,13 +10,15 @@ use tina_base::{
 };
 use tina_config::{ENVIRONMENT_REWARD, RunConfig};
 use tina_data::Prompt;
+use tina_environment::{
+    ChatFormat, Environment, EnvironmentError, EpisodeSpec, FinishedEpisode, ModelCall,
+};
 use tina_model::{ModelError, Tokenizer};
 use tina_proto::v1;
 use tina_results::{Completion, InvalidCompletion, RewardValue, outcome::is_correct};
 use tina_reward::RewardScore;
 use tina_run::folder::RunFolder;
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
-use tina_serve::ChatFormat;
 use tokio::{
     sync::mpsc::{self, UnboundedSender},
     task::JoinError,
@@ -31,7 +33,6 @@ use super::{
     reporter::Reporter,
     round_tasks::RoundTasks,
 };
-use crate::environment::{Environment, EnvironmentError, EpisodeSpec, FinishedEpisode, ModelCall};
 
 /// Why an episode hasn't become a completion. It ends the run.
 #[derive(Debug, thiserror::Error)]

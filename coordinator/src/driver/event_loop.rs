@@ -27,6 +27,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tina_base::{GroupId, RoundId, Version};
 use tina_config::RunConfig;
 use tina_data::{PromptFrame, SftSchedule};
+use tina_environment::ModelCall;
 use tina_exploration::{Exploration, ScoringInputs};
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
@@ -65,7 +66,6 @@ use super::{
 };
 use crate::{
     CoordinatorError, Interruption, StopRequests,
-    environment::ModelCall,
     services::{Inbound, Shared},
     store::StoreUploader,
     supervise::ProcessExit,

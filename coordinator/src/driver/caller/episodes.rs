@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use tina_base::{Purpose, RoundId, SampleId};
 use tina_data::Prompt;
+use tina_environment::{ModelCall, append_response};
 use tina_model::{ModelError, Tokenizer};
 use tina_proto::v1;
 use tina_results::Completion;
@@ -21,13 +22,10 @@ use super::{
     Caller, CallerEvent, TurnResponse,
     commands::{CallerReply, EpisodeResults, TurnRequest},
 };
-use crate::{
-    driver::{
-        episodes::{EpisodeError, episode_text},
-        event_loop::TaskResult,
-        prompts,
-    },
-    environment::{ModelCall, append_response},
+use crate::driver::{
+    episodes::{EpisodeError, episode_text},
+    event_loop::TaskResult,
+    prompts,
 };
 
 /// Why a rollout can't be finished. It ends the run.

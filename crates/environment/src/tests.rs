@@ -4,16 +4,15 @@ use std::{path::Path, sync::Arc};
 
 use serde_json::{Value, json};
 use tina_config::EnvironmentSection;
-use tina_coordinator::environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_proto::v1::{self, FinishReason, SamplingParams};
 use tina_results::Completion;
 use tina_reward::RewardScore;
 use tina_serve::ChatFormat;
-use tina_test_support::python_or_skip;
+use tina_test_support::{model_without_weights, python_or_skip};
 use tokio::sync::mpsc;
 
-use crate::support;
+use crate::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 
 const TEMPLATE: &str = "{% for tool in tools or [] %}{{ tool.function.name }}<e>{% endfor %}\
     {% for m in messages %}{{ m.role }} {{ m.content }}<e>{% endfor %}assistant ";
@@ -134,7 +133,7 @@ for line in sys.stdin:
 "#;
 
 fn text_model(folder: &Path) -> TextModel {
-    let path = support::model(folder);
+    let path = model_without_weights(folder);
     let about = json!({"chat_template": TEMPLATE, "eos_token": "<e>"});
     std::fs::write(path.join("tokenizer_config.json"), about.to_string()).unwrap();
     // Add the tokens needed for a tool call.

@@ -14,6 +14,8 @@ mod conversation;
 mod episode;
 mod model_names;
 mod server;
+#[cfg(test)]
+mod tests;
 mod variables;
 
 use std::{
@@ -33,10 +35,10 @@ use tina_proto::v1;
 use tina_scoring::programs::{
     ProgramClock, ProgramError, ProgramPool, ProgramResponse, ProgramSpec,
 };
-use tina_serve::ChatFormat;
+pub use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
 
-pub(crate) use self::conversation::append_response;
+pub use self::conversation::append_response;
 pub use self::episode::{EpisodeSpec, ModelCall};
 use self::{
     episode::{Episode, EpisodeModel},
@@ -109,15 +111,15 @@ impl Environment {
         })
     }
 
-    pub(crate) fn mark_working(&self) {
+    pub fn mark_working(&self) {
         self.programs.mark_working();
     }
 
-    pub(crate) fn end_of_log(&self) -> String {
+    pub fn end_of_log(&self) -> String {
         self.programs.end_of_log()
     }
 
-    pub(crate) fn tokenizer(&self) -> &Tokenizer {
+    pub fn tokenizer(&self) -> &Tokenizer {
         &self.model.format.text.tokenizer
     }
 

@@ -181,7 +181,7 @@ impl CallTree {
 }
 
 /// Adds a turn of the model to the completion that holds all turns of its episode.
-pub(crate) fn append_response(all: &mut v1::Completion, answer: &v1::Completion) {
+pub fn append_response(all: &mut v1::Completion, answer: &v1::Completion) {
     let begin = all.tokens.len() as u32;
     for span in &answer.versions {
         let last = all.versions.last();
