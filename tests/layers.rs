@@ -26,7 +26,7 @@ const LAYERS: [(Layer, &str); 5] = [
     (
         Layer::Library,
         "chat config data detect exploration grammar http-client kernels model model-files net proto \
-         remote-store reply results reward run scoring torch trackers verifier",
+         remote-store reply results reward run run-store scoring torch trackers verifier",
     ),
     (
         Layer::Core,

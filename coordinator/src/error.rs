@@ -7,8 +7,8 @@ use tina_config::{ConfigError, RunConfig};
 use tina_data::DataError;
 use tina_environment::EnvironmentError;
 use tina_model::ModelError;
-use tina_remote_store::StoreError;
 use tina_run::{EndReason, folder::FolderError, journal::JournalError};
+use tina_run_store::RunStoreError;
 use tina_scoring::TestCheckError;
 use tokio::task::JoinError;
 
@@ -58,7 +58,7 @@ pub enum CoordinatorError {
     #[error(transparent)]
     Journal(#[from] JournalError),
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(#[from] RunStoreError),
     #[error(transparent)]
     Services(#[from] ServiceError),
     #[error(transparent)]
@@ -90,12 +90,6 @@ pub enum CoordinatorError {
     /// The rewards can't score the dataset's reference answers.
     #[error("reward: {report}")]
     UnusableReferences { report: String },
-    #[error(
-        "run.store: {store} and {folder} have different runs with this name. Use --overwrite to replace both \
-         with a new run, or another run.name to keep them. To resume the stored run, move \
-         the local directory elsewhere"
-    )]
-    OtherStoredRun { store: String, folder: PathBuf },
     #[error("{journal}: the journal contains no pass rates")]
     NoPassRates { journal: PathBuf },
     /// The thread that loads the model and the dataset has panicked or was cancelled.

@@ -9,7 +9,6 @@
 //!   script drive it.
 //! - [`services`] has the gRPC services, and `supervise` restarts local processes.
 //! - `replay` finds the prompts of a recorded step.
-//! - `store` copies the run to `run.store`.
 //! - [`error`] lists what can fail, and [`StopRequests`] counts the user's requests to stop.
 
 mod driver;
@@ -20,7 +19,6 @@ mod replay;
 pub mod services;
 mod start;
 mod stop_requests;
-mod store;
 mod supervise;
 mod training;
 
@@ -34,5 +32,4 @@ pub use start::{
     weight_type::widest_that_fits,
 };
 pub use stop_requests::StopRequests;
-pub use store::restore;
 pub use training::{CoordinatorOptions, run};

@@ -19,6 +19,7 @@ use tina_run::{
     open::overlap::{EvaluatedPrompts, HELD_OUT},
     settings_history::Stage,
 };
+use tina_run_store::StoredRun;
 use tina_scoring::TestCheck;
 use tokio::{
     sync::{mpsc, watch},
@@ -44,7 +45,6 @@ use crate::{
         overwrite, weight_type,
     },
     stop_requests::run_unless_stopped,
-    store,
 };
 
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ pub fn run(
     Box::pin(async move {
         let started = Instant::now();
         let folder = claim_folder(&options)?;
-        let saver = store::claim(&options, &folder).await?;
+        let saver = tina_run_store::claim(&options.config, stored_run(&options), &folder).await?;
         // Check that the port is available before the slow loading starts. Release the port again,
         // because clients that connect would otherwise hang until loading finishes.
         drop(Services::bind(&options.config.cluster).await?);
@@ -144,6 +144,16 @@ pub fn run(
             .extend(inherited.into_iter().chain(fork_caveat));
         Ok(summary)
     })
+}
+
+fn stored_run(options: &CoordinatorOptions) -> StoredRun {
+    if options.resume {
+        StoredRun::Resume
+    } else if options.overwrite {
+        StoredRun::Overwrite
+    } else {
+        StoredRun::Protect
+    }
 }
 
 /// Ends a measurement at the run's limit of time or cost, because it may take hours. Its journal survives

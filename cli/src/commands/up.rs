@@ -102,7 +102,7 @@ async fn find_resumed(
         return Ok(None);
     }
     let config = locate_config(&args.config, sets)?;
-    tina_coordinator::restore(&config, |text| progress.print_line(text)).await?;
+    tina_run_store::restore(&config, |text| progress.print_line(text)).await?;
     let run_dir = config.run_dir();
     let is_resumed = args.resume || JournalReader::open(&run_dir.join(JOURNAL_FILE))?.is_some();
     Ok(is_resumed.then_some(run_dir))

@@ -36,6 +36,7 @@ use tina_run::{
     EndReason, adapters::AdapterChange, folder::RunFolder, journal::JournalWrite,
     settings_history::SettingsHistory,
 };
+use tina_run_store::StoreUploader;
 use tina_scheduler::{Event, Scheduler, StreamId};
 use tina_scoring::{
     Controls, Scorer,
@@ -67,7 +68,6 @@ use super::{
 use crate::{
     CoordinatorError, Interruption, StopRequests,
     services::{Inbound, Shared},
-    store::StoreUploader,
     supervise::ProcessExit,
 };
 

@@ -14,7 +14,7 @@ use tina_proto::v1;
 use tina_run::{folder::RunFolder, fork::ForkSource, journal::Journal};
 use tokio::{sync::watch, task::JoinHandle};
 
-use crate::{CoordinatorError, RunSummary, driver::PreparedRun, store};
+use crate::{CoordinatorError, RunSummary, driver::PreparedRun};
 
 /// Starting the run would delete something that it needs.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub(crate) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(),
         return Ok(());
     }
     if let Some(training) = new_run.training() {
-        store::note_overwritten_run(training.saver.as_ref(), folder)?;
+        tina_run_store::note_overwritten_run(training.saver.as_ref(), folder)?;
         return Ok(folder.set_run_aside()?);
     }
     Ok(folder.clear()?)

@@ -11,6 +11,7 @@ use tina_base::shell;
 use tina_config::ConfigError;
 use tina_coordinator::{CoordinatorError, Input};
 use tina_run::{folder::FolderError, journal::JournalError};
+use tina_run_store::RunStoreError;
 use tina_scoring::readiness::NotReady;
 use tokio::task::JoinError;
 
@@ -127,6 +128,8 @@ pub enum SweepError {
     Grid(#[from] GridError),
     #[error(transparent)]
     Journal(#[from] JournalError),
+    #[error(transparent)]
+    RunStore(#[from] RunStoreError),
     #[error(transparent)]
     Rewards(#[from] NotReady),
     #[error(transparent)]

@@ -8,13 +8,14 @@ use std::{
 
 use tina_base::{device::DeviceName, shell, threads};
 use tina_config::{RunConfig, Settings, overrides_with_device};
-use tina_coordinator::{Preflight, StartFrom, load_config, preflight, resolve_settings, restore};
+use tina_coordinator::{Preflight, StartFrom, load_config, preflight, resolve_settings};
 use tina_model::Gpu;
 use tina_reward::RewardKind;
 use tina_run::{
     folder::{self, JOURNAL_FILE, LockHolder},
     open::check_config,
 };
+use tina_run_store::restore;
 use tina_scoring::readiness::check_rewards;
 
 use crate::{

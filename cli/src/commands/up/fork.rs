@@ -129,7 +129,7 @@ pub(super) async fn restore_parent(
     let mut parent = config.clone();
     parent.run.name = source.name();
     parent.run.dir = source.folder.with_file_name("").display().to_string();
-    Ok(tina_coordinator::restore(&parent, notify).await?)
+    Ok(tina_run_store::restore(&parent, notify).await?)
 }
 
 /// Fails if the run that is resumed isn't the fork that `--from` describes.

@@ -14,6 +14,7 @@ use tina_run::{
     journal::{JournalWrite, ResumeState},
     settings_history::SettingsHistory,
 };
+use tina_run_store::{StoreUploader, UploadTask};
 use tina_scheduler::Scheduler;
 use tina_scoring::{
     Controls, ProgramDigests, Scorer, advantage::AdvantageFunction, failures::FailureTracker,
@@ -33,7 +34,6 @@ use crate::{
         round_tasks::RoundTasks, suites,
     },
     services::Shared,
-    store::{StoreUploader, UploadTask},
 };
 
 /// The event loop's links to the gRPC services, to the user and to its background tasks.
@@ -155,12 +155,13 @@ impl ModeParts {
 
 fn start_uploader(saver: SnapshotWriter, folder: &RunFolder, channels: &Channels) -> StoreUploader {
     let results = channels.results.clone();
+    let events = channels.events.clone();
     StoreUploader::start(UploadTask {
         saver,
         folder: folder.path().into(),
         run_id: channels.shared.spec.run_id.clone(),
         journal: channels.shared.journal.clone(),
-        events: channels.events.clone(),
+        notify: Box::new(move |text| drop(events.send(RunEvent::Note(text)))),
         on_takeover: Box::new(move |error| drop(results.send(TaskResult::Failed(error.into())))),
     })
 }

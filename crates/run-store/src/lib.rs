@@ -1,0 +1,49 @@
+//! Uploads the run directory to `run.store` and restores it from there, so that a run survives the
+//! loss of this machine. [`tina_remote_store`] transfers the files.
+//!
+//! 1. [`restore()`] downloads a run that is about to be resumed or forked, if the store is ahead.
+//! 2. [`claim()`] checks that a starting run may write to its location.
+//! 3. [`StoreUploader`] uploads a `snapshot` after each step, while training continues.
+
+mod claim;
+mod restore;
+mod snapshot;
+mod upload;
+
+use std::path::PathBuf;
+
+use tina_config::RunConfig;
+use tina_remote_store::{Store, StoreError};
+use tina_run::{folder::FolderError, journal::JournalError};
+use tokio::task::JoinError;
+
+pub use self::{
+    claim::{StoredRun, claim, note_overwritten_run},
+    restore::restore,
+    upload::{StoreUploader, UploadTask},
+};
+
+#[derive(Debug, thiserror::Error)]
+pub enum RunStoreError {
+    #[error(
+        "run.store: {store} and {folder} have different runs with this name. Use --overwrite to replace both \
+         with a new run, or another run.name to keep them. To resume the stored run, move \
+         the local directory elsewhere"
+    )]
+    OtherRun { store: String, folder: PathBuf },
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    /// The thread that takes a snapshot has panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+fn open(config: &RunConfig) -> Result<Option<Store>, StoreError> {
+    let root = config.run.store.as_deref();
+    root.map(|root| Store::open(root, &config.run.name))
+        .transpose()
+}
