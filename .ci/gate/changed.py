@@ -32,7 +32,7 @@ CLUSTER_TEST = "cluster::training::a_cluster_trains"
 
 # Filters for tests/main.rs, with the paths whose subject they test.
 END_TO_END_TESTS = {
-    "cluster::": "coordinator/* learner/* rollout-worker/*",
+    "cluster::": "coordinator/* crates/prepare/* learner/* rollout-worker/*",
     "cluster::pipelining::": "crates/scheduler/* crates/sampler/*",
     "commands::check::": "cli/* crates/eval/*",
     "commands::eval::": "crates/eval/*",

@@ -45,7 +45,7 @@ def test_a_file_runs_the_tests_that_read_it(workspace: Workspace) -> None:
     assert make_plan({"CONTRIBUTING.md"}, workspace) == Plan()
     assert make_plan({"docs/keys.md"}, workspace) == Plan({"tina-config"})
     assert make_plan({"README.md"}, workspace) == Plan(end_to_end={"gpu::documented_commands::"})
-    assert "tina-coordinator" in make_plan({"deploy/recipes/README.md"}, workspace).packages
+    assert "tina-prepare" in make_plan({"deploy/recipes/README.md"}, workspace).packages
     assert "tina-reward" in make_plan({"examples/rewards/sql.py"}, workspace).packages
     assert "runs::earlier_releases::" in make_plan({"tests/stored/new/config.toml"}, workspace).end_to_end
 

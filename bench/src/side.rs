@@ -6,9 +6,9 @@ use clap::Subcommand;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
-use tina_coordinator::load_config;
 use tina_grammar::GrammarCompiler;
 use tina_model::{Decoder, Device, LoadOptions, LoraConfig, ModelSource, Tokenizer, kernels};
+use tina_prepare::load_config;
 use tina_proto::v1::SamplingParams;
 use tina_sampler::Request;
 

@@ -3,10 +3,9 @@
 use std::{fs::File, io, os::fd::AsFd, panic, pin::Pin, time::Duration};
 
 use rustix::fs::{FileType, fstat};
-use tina_coordinator::StopRequests;
 use tina_learner::LearnerError;
 use tina_rollout_worker::WorkerError;
-use tina_run::StopCause;
+use tina_run::{StopCause, StopRequests};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{oneshot, watch},

@@ -1,8 +1,6 @@
 //! Runs without a learner, which sample and score given adapters. They use the same workers and
 //! journal as training, so they resume after a crash.
 //!
-//! `tina-eval` builds on [`crate::metrics`], [`crate::widest_that_fits`],
-//! [`crate::error::model_error`] and this module:
 //! - [`EvaluationRun`] evaluates [`FixedPolicies`] in an [`EvaluationFolder`], for `tina eval`.
 //! - [`TrialInputs`] samples a run's initial policy on a few training examples, for `tina try`.
 
@@ -11,6 +9,7 @@ use std::{path::Path, sync::Arc};
 use tina_config::RunConfig;
 use tina_data::Dataset;
 use tina_model::TextModel;
+use tina_prepare::{Fallbacks, LocalDevices};
 use tina_run::folder::{FolderError, JOURNAL_FILE, RunFolder};
 use tokio::{
     sync::{mpsc, watch},
@@ -18,17 +17,12 @@ use tokio::{
 };
 
 use crate::{
-    CoordinatorError, Fallbacks, LocalDevices, RunEvent, RunSummary, StopRequests,
+    CoordinatorError, RunEvent, RunSummary, StopRequests,
     driver::{Evaluation, PreparedRun, RunMode, drive},
 };
 pub use crate::{
-    driver::policies::{FixedPolicies, FixedPolicy, Weights, WeightsError, base_adapter},
-    initial_policy::{
-        pass_rates::SAMPLES as PASS_RATE_SAMPLES,
-        trial::{COMPLETIONS as TRIAL_SAMPLES, TrialInputs, TrialSamples},
-    },
-    start::derive::learning_rate,
-    stop_requests::run_unless_stopped,
+    driver::policies::{FixedPolicies, FixedPolicy, Weights, WeightsError},
+    initial_policy::trial::{TrialInputs, TrialSamples},
 };
 
 /// Settings for the rollout workers of an evaluation.

@@ -7,6 +7,5 @@
 )]
 
 mod prompts;
-mod recipes;
 mod start;
 mod support;

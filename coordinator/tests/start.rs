@@ -4,19 +4,18 @@ use std::time::Duration;
 
 use tina_base::Role;
 use tina_config::RunConfig;
-use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent};
+use tina_coordinator::{CoordinatorError, RunEvent};
 use tina_net::{auth::role_token, client};
+use tina_prepare::PrepareError;
 use tina_proto::v1::{self, ControlRequest, StatusRequest};
 
 use crate::support::{Coordinator, config, new_run, options};
 
 /// Starts a run that is expected to be refused, and returns the error.
 fn refused(config: RunConfig, resume: bool, overwrite: bool) -> CoordinatorError {
-    let options = CoordinatorOptions {
-        resume,
-        overwrite,
-        ..new_run(config)
-    };
+    let mut options = new_run(config);
+    options.start.resume = resume;
+    options.start.overwrite = overwrite;
     let (events, _heard) = tokio::sync::mpsc::unbounded_channel();
     let (_shutdown, asked) = tokio::sync::watch::channel(tina_coordinator::StopRequests::default());
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -96,7 +95,10 @@ fn an_overwrite_that_can_not_begin_deletes_nothing() {
     assert!(matches!(error, CoordinatorError::Services(_)), "{error}");
     let missing = format!("data.source={}/none.jsonl", folder.path().display());
     let error = refused(config(folder.path(), &[&missing]), false, true);
-    assert!(matches!(error, CoordinatorError::Data(_)), "{error}");
+    assert!(
+        matches!(error, CoordinatorError::Prepare(PrepareError::Data(_))),
+        "{error}"
+    );
     assert!(all_there());
 }
 

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use tina_coordinator::load_config;
 use tina_model::{
     BlockFormat, Dtype,
     gpu_plan::{CONTEXT, GpuPlan},
     open_text,
 };
+use tina_prepare::load_config;
 
 use crate::fixtures::{Bench, Ended, FOR_GPUS};
 

@@ -3,9 +3,9 @@
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path, process::Command};
 
 use serde_json::Value;
-use tina_coordinator::load_config;
 use tina_data::{Dataset, EarlierExamples, PromptRenderer};
 use tina_model::{ModelSource, open_text};
+use tina_prepare::load_config;
 use tina_run::folder::EXAMPLES_FILE;
 
 use crate::fixtures::{Bench, Ended};

@@ -10,10 +10,10 @@ use std::{
 use serde_json::json;
 use tempfile::TempDir;
 use tina_config::{AdapterTransport, RunConfig, overrides_with_device};
-use tina_coordinator::load_config;
 use tina_eval::resources::{PCIE_BANDWIDTH, assumed_distribution, gpus};
 use tina_gpu_emulator::dry::{self, Settings};
 use tina_model::{DeviceName, GpuSpeed, gpu_plan::CONTEXT};
+use tina_prepare::load_config;
 use tina_results::forecast::{DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY};
 
 use super::{Args, model::EmptyModel};

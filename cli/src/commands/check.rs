@@ -4,7 +4,6 @@
 use std::path::{Path, PathBuf};
 
 use tina_config::{RunConfig, overrides_with_device};
-use tina_coordinator::{Fallbacks, LocalDevices, StartFrom, explain_config, resolve_settings};
 use tina_data::suites::SuiteFinder;
 use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
@@ -14,6 +13,7 @@ use tina_model::{
     BackendNeeds, Device, DeviceName, FallbackReason, ModelConfig, ModelError, TorchFallback,
     gpu_plan::{CONTEXT, PeakMemory},
 };
+use tina_prepare::{Fallbacks, LocalDevices, StartFrom, explain_config, resolve_settings};
 use tina_results::{advice::notes::percent, words};
 use tina_scoring::python::inspection::check_functions;
 

@@ -6,9 +6,9 @@ use serde::Serialize;
 use tina_base::device::DeviceName;
 use tina_chat::ReplyCheck;
 use tina_config::{RunConfig, overrides_with_device};
-use tina_coordinator::load_config;
 use tina_data::{DataReport, Dataset, PromptRenderer, ReferenceReport, SourceReport, WINDOWS_NOTE};
 use tina_model::{ModelSource, TextModel, Tokenizer};
+use tina_prepare::load_config;
 use tina_reward::calls::display_reference;
 
 use crate::Failure;
@@ -95,7 +95,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let renderer = PromptRenderer::new(&config, &mut text)?;
     let data = load(&config, &renderer)?;
     config.settle_steps(data.train_len());
-    let derived = tina_coordinator::fill_unset(&mut config, &text, &data);
+    let derived = tina_prepare::fill_unset(&mut config, &text, &data);
     let summary = summarize(&config, &data, &text)?;
     if args.json {
         println!("{}", serde_json::to_string(&summary)?);

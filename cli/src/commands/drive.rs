@@ -12,12 +12,12 @@ use std::{
 use tina_base::threads;
 use tina_config::{Settings, documented_key};
 use tina_coordinator::{
-    CoordinatorOptions, RunEvent, StartFrom, StopRequests,
+    CoordinatorOptions, RunEvent, StopRequests,
     caller::{
         Caller, CallerEvent, CallerInput, CallerOptions, EventReceiver, EventSender, event_channel,
     },
-    locate_config, resolve_settings,
 };
+use tina_prepare::{StartFrom, StartOptions, locate_config, resolve_settings};
 use tina_run::StopCause;
 use tokio::sync::{mpsc, watch};
 
@@ -132,12 +132,14 @@ async fn drive(args: &Args, to_caller: &EventSender) -> Result<(), Failure> {
     let (log, dashboard) = (logging::to_run_log(), RunDashboard::from_config(&config)?);
     let shown = threads::spawn(show(received, log, dashboard, to_caller.clone()));
     let options = CoordinatorOptions {
-        config,
-        resume: args.resume,
-        overwrite: false,
-        launch: true,
-        fork: None,
-        choices,
+        start: StartOptions {
+            config,
+            resume: args.resume,
+            overwrite: false,
+            launch: true,
+            fork: None,
+            choices,
+        },
         caller: Some(caller),
         stop_after: None,
     };

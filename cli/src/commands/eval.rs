@@ -7,7 +7,6 @@ use std::{
 
 use tina_base::{device::DeviceName, shell, threads};
 use tina_config::{AdapterName, PromptStyle, RunConfig, overrides_with_device};
-use tina_coordinator::load_config;
 use tina_data::{
     suites::{HELD_OUT, names_benchmark},
     synthetic::Price,
@@ -17,6 +16,7 @@ use tina_eval::{
     baseline::{self, Baseline, BaselineOptions, SuiteComparison},
     evaluate,
 };
+use tina_prepare::load_config;
 use tina_run::open::{BASE, Overrides, Run};
 
 use super::data::print_note;

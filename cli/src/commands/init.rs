@@ -16,10 +16,10 @@ use std::{
 };
 
 use tina_config::{Repair, RunConfig};
-use tina_coordinator::fill_unset;
 use tina_data::{Dataset, PromptRenderer, ReferenceReport, Source, SourceReport};
 use tina_detect::{Destination, Draft, Request, TargetKind, locate, run_name};
 use tina_model::ModelSource;
+use tina_prepare::fill_unset;
 use tina_reward::task::TaskName;
 use tina_run::open::parse_config;
 

@@ -6,10 +6,10 @@ use futures::{StreamExt as _, stream};
 use tina_base::{digest::sha256, threads};
 use tina_chat::KeptMarkers;
 use tina_config::{AdapterName, RunConfig};
-use tina_coordinator::{fill_unset, load_config};
 use tina_data::{Prompt, PromptRenderer};
 use tina_environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 use tina_model::{Decoder, TextModel, Tokenizer};
+use tina_prepare::{fill_unset, load_config};
 use tina_results::Completion;
 use tina_reward::RewardScore;
 use tina_run::{

@@ -9,9 +9,9 @@ use std::{
 use serde_json::{Map, Value, json};
 use tina_base::RoundId;
 use tina_config::RunConfig;
-use tina_coordinator::load_config;
 use tina_data::PromptRenderer;
 use tina_model::{ModelSource, TextModel};
+use tina_prepare::load_config;
 use tina_reply::{ParsedReply, ReasoningMode, ReplyFormat};
 use tina_results::RewardValue;
 use tina_reward::{

@@ -6,8 +6,8 @@ mod table;
 use std::path::PathBuf;
 
 use tina_base::{device::DeviceName, shell, threads};
-use tina_coordinator::StopRequests;
 use tina_results::words;
+use tina_run::StopRequests;
 use tina_sweep::{Plan, SweepOptions, grid::Axis};
 use tokio::sync::watch;
 

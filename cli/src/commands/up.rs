@@ -7,9 +7,8 @@ use std::path::PathBuf;
 
 use tina_base::{Role, device::DeviceName};
 use tina_config::{RunConfig, Settings, overrides_with_device};
-use tina_coordinator::{
-    CoordinatorError, CoordinatorOptions, StartFrom, locate_config, resolve_settings,
-};
+use tina_coordinator::{CoordinatorError, CoordinatorOptions};
+use tina_prepare::{StartFrom, StartOptions, locate_config, resolve_settings};
 use tina_results::words;
 use tina_run::{folder::JOURNAL_FILE, fork::ForkSource, journal::JournalReader};
 
@@ -146,12 +145,14 @@ async fn coordinator_options(
 
     let resume = resumed.is_some();
     Ok(CoordinatorOptions {
-        config,
-        choices,
-        resume,
-        fork: source,
-        overwrite: args.overwrite,
-        launch: processes == Processes::All,
+        start: StartOptions {
+            config,
+            choices,
+            resume,
+            fork: source,
+            overwrite: args.overwrite,
+            launch: processes == Processes::All,
+        },
         caller: None,
         stop_after: args.stop_after,
     })
@@ -166,7 +167,7 @@ pub(super) async fn train(args: &RunArgs, processes: Processes) -> Result<(), Fa
     let log = logging::to_run_log();
     let progress = Progress::new(args.json);
     let options = coordinator_options(args, processes, &progress).await?;
-    let config = options.config.clone();
+    let config = options.start.config.clone();
     progress.print_line(&describe_run(&config));
     if !config.sweep.vary.is_empty() {
         eprintln!(
@@ -174,7 +175,7 @@ pub(super) async fn train(args: &RunArgs, processes: Processes) -> Result<(), Fa
         );
     }
 
-    let view = RunDisplay::for_training(progress, log, &options, args.join_file.clone())?;
+    let view = RunDisplay::for_training(progress, log, &options.start, args.join_file.clone())?;
     let view = view.with_parent(args.exit_with_parent);
     let run = view.during(|events, stops| tina_coordinator::run(options, events, stops));
     match run.await {

@@ -8,8 +8,9 @@ use std::{
 
 use tina_base::{shell, threads};
 use tina_config::RunConfig;
-use tina_coordinator::{CoordinatorOptions, RunEvent, StopRequests};
+use tina_coordinator::{RunEvent, StopRequests};
 use tina_eval::EvaluationPlan;
+use tina_prepare::StartOptions;
 use tina_proto::v1::Phase;
 use tokio::sync::{mpsc, watch};
 
@@ -42,7 +43,7 @@ impl RunDisplay {
     pub(crate) fn for_training(
         progress: Progress,
         log: RunLog,
-        options: &CoordinatorOptions,
+        options: &StartOptions,
         join_file: Option<PathBuf>,
     ) -> Result<Self, Failure> {
         let config = &options.config;

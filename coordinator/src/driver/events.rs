@@ -5,6 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use tina_proto::v1;
 use tina_results::statistics::Estimate;
 use tina_run::EndReason;
+use tokio::sync::mpsc::UnboundedSender;
 
 #[derive(Clone, Debug)]
 pub enum RunEvent {
@@ -25,6 +26,12 @@ pub enum RunEvent {
     Step(Box<v1::StepRecord>),
     Eval(Box<v1::EvalRecord>),
     Note(String),
+}
+
+/// Returns a function that sends a message for the user to `events`.
+pub(crate) fn notes_to(events: &UnboundedSender<RunEvent>) -> impl Fn(String) + Clone + use<> {
+    let events = events.clone();
+    move |text| drop(events.send(RunEvent::Note(text)))
 }
 
 #[derive(Clone, Debug, PartialEq)]

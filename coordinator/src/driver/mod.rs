@@ -16,6 +16,7 @@
 //!
 //! `plan` derives limits from the config and the model. `provenance` stores what the run and its
 //! adapters are made from, and `end_record` why it ended. `suites` adds benchmarks to the evaluations.
+//! `overwritten` keeps the run that `--overwrite` replaces until the first step is done.
 
 mod batch;
 mod budget;
@@ -25,6 +26,7 @@ mod episodes;
 mod event_loop;
 mod events;
 pub(crate) mod launch;
+mod overwritten;
 pub(crate) mod plan;
 pub(crate) mod policies;
 mod prepared;
@@ -41,6 +43,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tina_net::{adapters::AdapterStore, refusals::RefusalLog};
+use tina_prepare::PromptPrefixes;
 use tina_proto::v1;
 use tina_run::{
     folder::RunFolder,
@@ -56,19 +59,16 @@ pub use self::events::{RunEvent, RunSummary};
 use self::{
     end_record::EndRecord,
     event_loop::{Channels, EventLoop, TaskResult},
+    overwritten::OverwrittenRun,
     shutdown::{GrpcTask, Shutdown},
 };
 pub(crate) use self::{
+    events::notes_to,
     prepared::{Evaluation, PreparedRun, RunMode, Training},
-    prompts::without_row as prompt_without_row,
 };
 use crate::{
     CoordinatorError, StopRequests,
     services::{Inbound, ModelFiles, ServiceError, Services, Shared},
-    start::{
-        overwrite::{self, OverwrittenRun},
-        teacher::PromptPrefixes,
-    },
     supervise::{ProcessSpec, Supervisor},
 };
 
@@ -171,7 +171,7 @@ async fn open_run(
     folder: &RunFolder,
     results: mpsc::UnboundedSender<TaskResult>,
 ) -> Result<(Journal, ResumeState), CoordinatorError> {
-    overwrite::make_room(prepared, folder)?;
+    overwritten::make_room(prepared, folder)?;
     if let Some(training) = prepared.training() {
         provenance::inherit(prepared, training, folder).await?;
     }

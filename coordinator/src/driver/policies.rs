@@ -4,16 +4,10 @@ use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
 
 use tina_base::{Version, digest::sha256};
 use tina_config::RunConfig;
-use tina_model::{Adapter, LoraConfig, ModelConfig, ModelError};
 use tina_net::adapters::AdapterStore;
 use tina_run::adapters::{AdapterChange, AdapterDir};
 
 use super::save_schedule::SaveSchedule;
-
-/// The seed for the LoRA A matrices of the base model's adapter. B is zero, so A doesn't affect the
-/// outputs, but a fixed seed gives the same digest and therefore the same samples in every
-/// evaluation.
-const BASE_SEED: u64 = 0;
 
 /// An adapter in a standalone evaluation. It is only read from disk when it is evaluated.
 #[derive(Clone, Debug)]
@@ -74,12 +68,6 @@ impl Weights {
             }
         }
     }
-}
-
-/// Creates a no-op adapter with the run's LoRA shape.
-pub fn base_adapter(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<Vec<u8>>, ModelError> {
-    let adapter = Adapter::init(lora, model, BASE_SEED)?;
-    Ok(adapter.to_safetensors()?.into())
 }
 
 /// The adapters of the run's policy versions. Workers fetch them from memory for weight sync, and a

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tina_config::RunConfig;
 use tina_data::{Dataset, SftSchedule};
 use tina_model::TextModel;
+use tina_prepare::{Fallbacks, RunHistory};
 use tina_remote_store::SnapshotWriter;
 use tina_run::open::RunRecord;
 
@@ -12,7 +13,6 @@ use super::{
     caller::Caller,
     policies::{FixedPolicies, FixedPolicy},
 };
-use crate::start::{devices::Fallbacks, history::RunHistory};
 
 /// A training run or standalone evaluation whose tokenizer and dataset are loaded.
 pub(crate) struct PreparedRun {

@@ -11,7 +11,6 @@ use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt};
 use tina_proto::v1;
 use tina_results::Group;
-use tina_reward::ReferenceAnswer;
 use tina_run::journal::PromptRow;
 use tina_scheduler::Assignment;
 
@@ -199,22 +198,6 @@ pub(super) fn with_grammar(
         params.form.clone_from(&prompt.grammar);
     }
     params
-}
-
-/// Creates a prompt that doesn't come from the dataset, and so has no reference answer.
-pub(crate) fn without_row(id: String, text: String, tokens: Vec<u32>) -> Prompt {
-    Prompt {
-        traces: tina_data::Traces::default(),
-        id,
-        text,
-        tokens,
-        reference: ReferenceAnswer::default(),
-        grammar: String::new(),
-        row: None,
-        input: String::new(),
-        source: None,
-        is_benchmark: false,
-    }
 }
 
 fn row(group: GroupId, prompt: &Prompt) -> PromptRow {

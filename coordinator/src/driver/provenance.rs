@@ -10,6 +10,7 @@ use tina_base::{
 use tina_config::{Artifact, RunConfig};
 use tina_data::PromptFrame;
 use tina_model::{LoraConfig, ModelSource, TextModel};
+use tina_prepare::model_error;
 use tina_run::{
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
     folder::{
@@ -25,7 +26,7 @@ use tina_run::{
 use tokio::sync::mpsc;
 
 use super::{PreparedRun, Training, event_loop::TaskResult};
-use crate::{CoordinatorError, error::model_error};
+use crate::CoordinatorError;
 
 /// Gives a training run its examples and their pass rates, and a fork its parent's history.
 pub(super) async fn inherit(

@@ -13,11 +13,9 @@ use tokio_util::sync::CancellationToken;
 use super::{
     end_record::EndRecord,
     event_loop::{EventLoop, RunEnd, TaskResult, first_failure},
+    overwritten::OverwrittenRun,
 };
-use crate::{
-    CoordinatorError, RunSummary, StopRequests, services::Inbound,
-    start::overwrite::OverwrittenRun, supervise::Supervisor,
-};
+use crate::{CoordinatorError, RunSummary, StopRequests, services::Inbound, supervise::Supervisor};
 
 /// The task of the gRPC server, which ends when `stop` is cancelled.
 pub(super) struct GrpcTask {

@@ -1,9 +1,8 @@
-//! Samples the policy that a run starts from on its training examples.
+//! Samples the policy that a run starts from on its training examples, with the run's workers.
+//! [`tina_prepare::initial_policy`] finds that policy and its stored results.
 //!
-//! - [`initial_adapter`] finds that policy, and [`measurement`] samples it with the run's workers.
-//! - `pass_rates` filters the examples by difficulty (`data.pass_rate`), and [`trial`] selects a few for `tina try`.
+//! `pass_rates` measures all examples for `data.pass_rate`, and `trial` a few for `tina try`.
 
-pub(crate) mod initial_adapter;
-pub(crate) mod measurement;
 pub(crate) mod pass_rates;
+mod sampling;
 pub(crate) mod trial;

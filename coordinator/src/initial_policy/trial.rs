@@ -6,27 +6,21 @@ use tina_base::RoundId;
 use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt};
 use tina_model::TextModel;
+use tina_prepare::{
+    EarlierStart, Inputs, LocalDevices, fill_unset,
+    initial_policy::{
+        InitialAdapter, InitialPolicy, Measurement, ROUND, TRIAL_EXAMPLES, TRIAL_SAMPLES,
+        trial_measurement,
+    },
+    run_unless_stopped,
+};
 use tina_results::Completion;
 use tokio::sync::{mpsc, watch};
 
-use super::{
-    initial_adapter::InitialAdapter,
-    measurement::{InitialPolicy, Measurement, ROUND},
-};
+use super::sampling;
 use crate::{
-    CoordinatorError, LocalDevices, RunEvent, StopRequests,
-    evaluation::{WorkerSettings, run_unless_stopped},
-    start::{
-        derive::fill_unset,
-        inputs::{EarlierStart, Inputs},
-    },
+    CoordinatorError, RunEvent, StopRequests, driver::notes_to, evaluation::WorkerSettings,
 };
-
-/// The number of examples that `tina try` samples, each `COMPLETIONS` times. A sample of this size
-/// is quick, and estimates fractions such as accuracy to within 15 percentage points.
-const EXAMPLES: usize = 50;
-/// The number of completions that `tina try` samples for each example.
-pub const COMPLETIONS: u32 = 8;
 
 /// The config and the inputs that a new training run would start with.
 pub struct TrialInputs {
@@ -56,8 +50,8 @@ impl TrialInputs {
             LocalDevices::for_evaluation(&config).check()?;
         }
 
-        let notes = events.clone();
-        let load = move || Inputs::load(config, EarlierStart::default(), &notes);
+        let note = notes_to(events);
+        let load = move || Inputs::load(config, EarlierStart::default(), note);
         let Inputs {
             mut config,
             text,
@@ -89,7 +83,7 @@ impl TrialInputs {
             adapter: adapter.as_ref(),
             earlier_run: None,
         };
-        let (measurement, _) = measurement(policy, &self.data);
+        let (measurement, _) = trial_measurement(policy, &self.data);
         if measurement.done()?.is_none() {
             let examples = measurement.data.held_out_len();
             let with = if adapter.is_some() {
@@ -98,28 +92,16 @@ impl TrialInputs {
                 ""
             };
             notify(RunEvent::Note(format!(
-                "sampling {}{with} on {examples} examples, {COMPLETIONS} completions each",
+                "sampling {}{with} on {examples} examples, {TRIAL_SAMPLES} completions each",
                 self.config.model.source
             )));
         }
 
-        let journal = measurement
-            .complete(&self.text, &self.workers, notify, shutdown)
-            .await?;
+        let journal =
+            sampling::complete(&measurement, &self.text, &self.workers, notify, shutdown).await?;
         Ok(TrialSamples {
-            prompts: measurement.data.held_out(EXAMPLES),
+            prompts: measurement.data.held_out(TRIAL_EXAMPLES),
             completions: journal.batch(RoundId::eval(ROUND))?,
         })
     }
-}
-
-/// Splits the training set for `tina try`. Returns an evaluation of the first few
-/// examples, and a dataset of the remaining examples.
-pub(super) fn measurement(policy: InitialPolicy<'_>, data: &Dataset) -> (Measurement, Dataset) {
-    let (first, others) = data.split_to_evaluate(EXAMPLES);
-    let rewards = policy.run.reward.clone();
-    (
-        Measurement::new(policy, first, COMPLETIONS, rewards),
-        others,
-    )
 }

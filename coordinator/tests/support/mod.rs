@@ -6,6 +6,7 @@ use std::{path::Path, sync::mpsc, time::Duration};
 use tina_config::RunConfig;
 use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests};
 use tina_net::client::ClientOptions;
+use tina_prepare::StartOptions;
 use tina_run::{StopCause, open::parse_config};
 use tina_test_support::model_without_weights;
 use tokio::sync::watch;
@@ -77,14 +78,16 @@ impl Coordinator {
 /// The options for a new run that starts no workers and no learner.
 pub(crate) fn new_run(config: RunConfig) -> CoordinatorOptions {
     CoordinatorOptions {
-        fork: None,
-        choices: tina_config::Choices::default(),
+        start: StartOptions {
+            fork: None,
+            choices: tina_config::Choices::default(),
+            config,
+            resume: false,
+            overwrite: false,
+            launch: false,
+        },
         caller: None,
         stop_after: None,
-        config,
-        resume: false,
-        overwrite: false,
-        launch: false,
     }
 }
 

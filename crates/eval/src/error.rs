@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use tina_coordinator::{CoordinatorError, error::DeviceError};
+use tina_coordinator::CoordinatorError;
 use tina_data::DataError;
+use tina_prepare::{DeviceError, PrepareError};
 use tina_run::{folder::FolderError, journal::JournalError, open::RunError};
 
 pub use crate::evaluation::{adapters::AdapterError, options::OptionError};
@@ -29,6 +30,8 @@ pub enum EvalError {
     #[error(transparent)]
     Coordinator(#[from] CoordinatorError),
     #[error(transparent)]
+    Prepare(#[from] PrepareError),
+    #[error(transparent)]
     Device(#[from] DeviceError),
     #[error(transparent)]
     Data(#[from] DataError),
@@ -43,6 +46,10 @@ pub enum EvalError {
 impl EvalError {
     /// Whether the work ended only because the user stopped it.
     pub fn is_stop(&self) -> bool {
-        matches!(self, Self::Coordinator(error) if error.is_stop())
+        match self {
+            Self::Coordinator(error) => error.is_stop(),
+            Self::Prepare(PrepareError::NotStarted) => true,
+            _ => false,
+        }
     }
 }

@@ -5,9 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_coordinator::learning_rate;
 use tina_data::{Dataset, ProgressCallback, PromptFrame, PromptRenderer, QuestionTemplate};
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, Decoder, LoraConfig, TextModel};
+use tina_prepare::learning_rate;
 use tina_run::{
     corrections::count_corrections,
     folder::ADAPTERS,

@@ -17,6 +17,7 @@
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
 //! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
 //!   its warnings and the error of a failed run, and [`logs`] the output of its child processes.
+//! - [`StopRequests`] counts the user's requests to stop it.
 
 pub mod adapters;
 pub mod atomic;
@@ -36,8 +37,10 @@ pub mod provenance;
 pub mod rollouts;
 pub mod settings_history;
 pub mod status;
+mod stop_requests;
 mod upgrade;
 pub mod usage_example;
 
 pub use end::{EndReason, RunLifecycle, StopCause};
 pub use identity::RunIdentity;
+pub use stop_requests::StopRequests;

@@ -11,7 +11,7 @@ use std::{
 
 use tina_base::{atomic_file::replace_file, shell};
 use tina_config::{FILE_KEYS, RunConfig, SettingChange, scheme};
-use tina_coordinator::{Input, Preflight, changed_programs};
+use tina_prepare::{Input, Preflight, changed_programs};
 use tina_run::folder::CONFIG_FILE;
 
 use crate::{SweepError, plan::Member};

@@ -9,7 +9,7 @@ use std::{
 
 use tina_base::shell;
 use tina_config::ConfigError;
-use tina_coordinator::{CoordinatorError, Input};
+use tina_prepare::{Input, PrepareError};
 use tina_run::{folder::FolderError, journal::JournalError};
 use tina_run_store::RunStoreError;
 use tina_scoring::readiness::NotReady;
@@ -121,7 +121,7 @@ pub enum SweepError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
-    Coordinator(#[from] CoordinatorError),
+    Prepare(#[from] PrepareError),
     #[error(transparent)]
     Folder(#[from] FolderError),
     #[error(transparent)]

@@ -25,7 +25,7 @@ mod results;
 use std::path::PathBuf;
 
 use tina_base::device::DeviceName;
-use tina_coordinator::StopRequests;
+use tina_run::StopRequests;
 use tokio::sync::watch;
 
 pub use self::{

@@ -8,8 +8,8 @@ use std::{
 
 use tina_base::{device::DeviceName, shell, threads};
 use tina_config::{RunConfig, Settings, overrides_with_device};
-use tina_coordinator::{Preflight, StartFrom, load_config, preflight, resolve_settings};
 use tina_model::Gpu;
+use tina_prepare::{Preflight, StartFrom, load_config, preflight, resolve_settings};
 use tina_reward::RewardKind;
 use tina_run::{
     folder::{self, JOURNAL_FILE, LockHolder},

@@ -12,8 +12,9 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::{Pid, Signal, kill_process};
 use tina_base::{atomic_file::replace_file, device::DeviceName, shell, threads};
 use tina_config::{RunConfig, overrides_with_device};
-use tina_coordinator::{InputDigests, StopRequests};
+use tina_prepare::InputDigests;
 use tina_run::{
+    StopRequests,
     folder::{self, JOURNAL_FILE, LockHolder, end_of_log},
     journal::JournalReader,
 };

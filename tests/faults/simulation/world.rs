@@ -26,6 +26,7 @@ use tina_net::{
     client::ClientOptions,
     platform::{Connection, Simulated, World, simulate},
 };
+use tina_prepare::StartOptions;
 use tina_proto::v1::Phase;
 use tina_rollout_worker::WorkerOptions;
 use tina_run::{folder::JOURNAL_FILE, open::parse_config};
@@ -297,14 +298,16 @@ fn start_coordinator(
     sim.host(COORDINATOR, move || {
         let journal: PathBuf = config.run_dir().join(JOURNAL_FILE);
         let options = CoordinatorOptions {
-            fork: None,
-            choices: tina_config::Choices::default(),
+            start: StartOptions {
+                fork: None,
+                choices: tina_config::Choices::default(),
+                config: config.clone(),
+                resume: journal.exists(),
+                overwrite: false,
+                launch: false,
+            },
             caller: None,
             stop_after: None,
-            config: config.clone(),
-            resume: journal.exists(),
-            overwrite: false,
-            launch: false,
         };
         let (say, summary) = (say.clone(), summary.clone());
         async move {

@@ -5,10 +5,10 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use tina_base::RoundId;
 use tina_chat::KeptMarkers;
-use tina_coordinator::load_config;
 use tina_data::ReplyWriter;
 use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::ChatMessage;
+use tina_prepare::load_config;
 use tina_proto::v1::Completion;
 use tina_reply::{ParsedReply, ReasoningMode, ThinkTags};
 use tina_reward::{

@@ -1,12 +1,12 @@
 //! Tests the text that SFT trains on, for each way in which datasets store reasoning.
 
 use serde_json::{Value, json};
-use tina_coordinator::load_config;
 use tina_data::{
     Dataset, PromptRenderer, ReaderOptions,
     legacy::{RELEASE_1C886022, RELEASE_96BBB406},
     sft_schedule,
 };
+use tina_prepare::load_config;
 use tina_reply::ThinkTags;
 
 use super::{

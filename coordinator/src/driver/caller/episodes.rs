@@ -257,6 +257,6 @@ impl CallerEpisodes {
         let tokens = first_turn.context_tokens.clone();
         let text = self.tokenizer.decode(&tokens, false)?;
         let id = transcript.id.group.number().to_string();
-        Ok(prompts::without_row(id, text, tokens))
+        Ok(Prompt::without_row(id, text, tokens))
     }
 }

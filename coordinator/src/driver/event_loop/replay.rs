@@ -2,6 +2,7 @@
 //! scored again, and each step has the settings that it was trained with.
 
 use tina_base::{RoundId, Version, threads};
+use tina_prepare::replay::{MissingInput, RecordedStep};
 use tina_results::Group;
 use tina_run::{
     journal::{JournalError, JournalReader, PromptRow, UpdateRecord},
@@ -10,10 +11,7 @@ use tina_run::{
 use tina_scheduler::StreamId;
 
 use super::{EventLoop, TaskResult};
-use crate::{
-    driver::batch::{self, StepBatch},
-    replay::{MissingInput, RecordedStep},
-};
+use crate::driver::batch::{self, StepBatch};
 
 /// A step's batch as the journal has it.
 #[derive(Debug)]

@@ -29,8 +29,8 @@ use super::{EventLoop, TaskResult, ending::EndCauses};
 use crate::{
     CoordinatorError, RunEvent,
     driver::{
-        Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, plan,
-        policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles,
+        Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, notes_to,
+        plan, policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles,
         round_tasks::RoundTasks, suites,
     },
     services::Shared,
@@ -155,13 +155,12 @@ impl ModeParts {
 
 fn start_uploader(saver: SnapshotWriter, folder: &RunFolder, channels: &Channels) -> StoreUploader {
     let results = channels.results.clone();
-    let events = channels.events.clone();
     StoreUploader::start(UploadTask {
         saver,
         folder: folder.path().into(),
         run_id: channels.shared.spec.run_id.clone(),
         journal: channels.shared.journal.clone(),
-        notify: Box::new(move |text| drop(events.send(RunEvent::Note(text)))),
+        notify: Box::new(notes_to(&channels.events)),
         on_takeover: Box::new(move |error| drop(results.send(TaskResult::Failed(error.into())))),
     })
 }

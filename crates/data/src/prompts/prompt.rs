@@ -30,6 +30,24 @@ pub struct Prompt {
     pub traces: Traces,
 }
 
+impl Prompt {
+    /// Creates a prompt that doesn't come from the dataset, and so has no reference answer.
+    pub fn without_row(id: String, text: String, tokens: Vec<u32>) -> Self {
+        Self {
+            traces: Traces::default(),
+            id,
+            text,
+            tokens,
+            reference: ReferenceAnswer::default(),
+            grammar: String::new(),
+            row: None,
+            input: String::new(),
+            source: None,
+            is_benchmark: false,
+        }
+    }
+}
+
 /// Moves a thought between a dataset's own markers from the reference answer to the traces, so that
 /// SFT writes it in the model's think tags. Returns whether there was one.
 pub(crate) fn extract_marked_thought(prompt: &mut Prompt) -> bool {

@@ -4,10 +4,11 @@ use std::path::Path;
 
 use tina_base::{Version, digest::sha256};
 use tina_config::{AdapterName, RunConfig, UnknownAdapter};
-use tina_coordinator::evaluation::{FixedPolicy, Weights, WeightsError, base_adapter};
+use tina_coordinator::evaluation::{FixedPolicy, Weights, WeightsError};
 use tina_model::{
     ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError,
 };
+use tina_prepare::initial_policy::base_adapter;
 use tina_run::open::{BASE, Overrides, Run, RunAdapter, RunError, find_adapter, locate_run};
 
 use crate::EvalError;

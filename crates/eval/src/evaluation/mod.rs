@@ -20,10 +20,8 @@ mod table;
 
 use std::path::{Path, PathBuf};
 
-use tina_coordinator::{
-    LocalDevices, RunEvent, StopRequests,
-    evaluation::{EvaluationFolder, run_unless_stopped},
-};
+use tina_coordinator::{RunEvent, StopRequests, evaluation::EvaluationFolder};
+use tina_prepare::{LocalDevices, run_unless_stopped};
 use tina_results::measure::Measure;
 use tina_run::folder::JOURNAL_FILE;
 use tokio::{

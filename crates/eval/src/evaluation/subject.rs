@@ -1,9 +1,9 @@
 //! Opens what an evaluation measures: the run, its adapters and its base model.
 
 use tina_config::RunConfig;
-use tina_coordinator::error::model_error;
 use tina_data::ProgressCallback;
 use tina_model::{ModelSource, TextModel};
+use tina_prepare::model_error;
 use tina_run::open::{Overrides, Run};
 
 use super::{

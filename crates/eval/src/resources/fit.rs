@@ -2,13 +2,13 @@
 
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_coordinator::widest_that_fits;
 use tina_model::{
     BlockFormat, Dtype, GpuSpeed, LoraConfig, ModelConfig, ModelError, ModelSource, PassMemory,
     PassShape, gpu_micro_batch_tokens,
     gpu_plan::{GpuPlan, PeakMemory},
     open_text,
 };
+use tina_prepare::widest_that_fits;
 use tina_results::forecast::{Cluster, LogNormal};
 
 use super::forecast::{AssumedLengths, GpuForecast, kv_bytes_per_token};

@@ -12,13 +12,16 @@ use serde::Serialize;
 use tina_config::{RunConfig, Shares};
 use tina_coordinator::{
     CoordinatorError, RunEvent, StopRequests,
-    evaluation::{
-        PASS_RATE_SAMPLES, TRIAL_SAMPLES, TrialInputs, TrialSamples, WorkerSettings, learning_rate,
-    },
+    evaluation::{TrialInputs, TrialSamples, WorkerSettings},
 };
 use tina_data::{Prompt, ReferenceReport};
 use tina_detect::TargetKind;
 use tina_model::{LoraConfig, TextModel};
+use tina_prepare::{
+    PrepareError,
+    initial_policy::{PASS_RATE_SAMPLES, TRIAL_SAMPLES},
+    learning_rate,
+};
 use tina_reply::{ParsedReply, ReplyFormat};
 use tina_results::{
     Completion,
@@ -102,10 +105,10 @@ pub async fn try_out(
     };
     let inputs = TrialInputs::load(options.config, workers, &events, &mut shutdown).await?;
 
-    // A run of this config would fail at the same checks, so the errors are the coordinator's.
+    // A run of this config would fail at the same checks, with the same errors.
     if let Some(report) = ReferenceReport::new(&inputs.config, &inputs.data, false).error_message()
     {
-        return Err(CoordinatorError::UnusableReferences { report }.into());
+        return Err(PrepareError::UnusableReferences { report }.into());
     }
     let tests = tokio::select! {
         tests = check_tests(&inputs.config, &inputs.data) => tests.map_err(CoordinatorError::Tests)?,

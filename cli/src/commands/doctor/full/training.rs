@@ -6,6 +6,7 @@ use tina_base::{device::DeviceName, threads};
 use tina_config::{Backend, RunConfig};
 use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests};
 use tina_model::TextModel;
+use tina_prepare::StartOptions;
 use tina_proto::v1::{RunStatus, StepRecord};
 use tina_results::words;
 use tina_run::{StopCause, messages::WARNINGS_FILE};
@@ -121,12 +122,14 @@ impl Trial {
 
     async fn train(&self) -> (Observed, Result<RunSummary, CoordinatorError>) {
         let options = CoordinatorOptions {
-            config: self.config().clone(),
-            choices: self.setup.settings.choices.clone(),
-            resume: false,
-            fork: None,
-            overwrite: false,
-            launch: true,
+            start: StartOptions {
+                config: self.config().clone(),
+                choices: self.setup.settings.choices.clone(),
+                resume: false,
+                fork: None,
+                overwrite: false,
+                launch: true,
+            },
             caller: None,
             stop_after: None,
         };

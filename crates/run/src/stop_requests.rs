@@ -1,10 +1,6 @@
 //! The requests to stop that a process has received, such as signals.
 
-use tina_base::threads;
-use tina_run::StopCause;
-use tokio::sync::watch;
-
-use crate::CoordinatorError;
+use crate::StopCause;
 
 /// The first request lets a run finish and save its current step, and the second ends it at once.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,23 +37,5 @@ impl StopRequests {
     #[must_use]
     pub fn immediate(self) -> Self {
         Self { count: 2, ..self }
-    }
-}
-
-/// Runs slow work on a blocking thread, and returns early if the user requests a stop. The first
-/// Ctrl-C takes effect immediately, because there is no training step to finish yet.
-pub async fn run_unless_stopped<T, E>(
-    shutdown: &mut watch::Receiver<StopRequests>,
-    load: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, E>
-where
-    T: Send + 'static,
-    E: From<CoordinatorError> + Send + 'static,
-{
-    let loading = threads::run_blocking(load);
-    tokio::select! {
-        biased;
-        Ok(_) = shutdown.wait_for(StopRequests::any) => Err(CoordinatorError::NotStarted.into()),
-        loaded = loading => loaded.map_err(CoordinatorError::Loading)?,
     }
 }

@@ -40,6 +40,27 @@ pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> 
     })
 }
 
+pub(crate) fn derive_defaults(
+    config: &mut RunConfig,
+    text: &TextModel,
+    data: &Dataset,
+    note: impl Fn(String),
+) {
+    let derived = fill_unset(config, text, data);
+    if !derived.is_empty() {
+        note(format!("derived from the model: {}", derived.join(", ")));
+    }
+}
+
+/// Computes `run.steps` from `data.epochs`, if that is set.
+pub fn settle_steps(config: &mut RunConfig, data: &Dataset, note: impl Fn(String)) {
+    if let Some(epochs) = config.data.epochs {
+        config.settle_steps_after(data.train_len(), data.surplus_prompts());
+        let steps = config.run.steps;
+        note(format!("data.epochs = {epochs}: run.steps = {steps}"));
+    }
+}
+
 /// Wider models need a lower learning rate. The size of a LoRA update grows with `alpha` but not
 /// with the rank, because each of the `rank` directions is scaled by `alpha / rank`.
 pub fn learning_rate(width: usize, lora: &LoraConfig) -> f64 {

@@ -16,17 +16,14 @@ use tina_run::{
     open::{HubCommits, Origin, local_model_digest},
 };
 use tina_scoring::ProgramDigests;
-use tokio::sync::mpsc;
 
 use crate::{
-    CoordinatorError, LocalDevices,
-    initial_policy::{initial_adapter::InitialAdapter, measurement::InitialPolicy, pass_rates},
-    start::{
-        given_adapters,
-        inputs::{EarlierStart, Inputs, check_weights},
-        weight_type,
-    },
-    training::{derive_defaults, describe_data, settle_steps},
+    LocalDevices, PrepareError,
+    derive::{derive_defaults, settle_steps},
+    describe_data, given_adapters,
+    initial_policy::{InitialAdapter, InitialPolicy, stored_rates},
+    inputs::{EarlierStart, Inputs, check_weights},
+    weight_type,
 };
 
 #[derive(Debug)]
@@ -78,7 +75,7 @@ pub struct InputDigests(BTreeMap<Input, Digest>);
 
 impl InputDigests {
     /// Reads the inputs that the run would get if it were started or resumed now.
-    pub fn read(config: RunConfig) -> Result<Self, CoordinatorError> {
+    pub fn read(config: RunConfig) -> Result<Self, PrepareError> {
         let earlier = earlier_start(&config)?;
         Ok(Self::new(&load_inputs(config, &earlier)?))
     }
@@ -119,7 +116,7 @@ impl InputDigests {
     }
 }
 
-pub fn preflight(config: RunConfig) -> Result<Preflight, CoordinatorError> {
+pub fn preflight(config: RunConfig) -> Result<Preflight, PrepareError> {
     LocalDevices::for_training(&config).check()?;
     let run_dir = config.run_dir();
     let steps_done = journal::steps_done(&run_dir.join(JOURNAL_FILE))?;
@@ -190,7 +187,7 @@ pub fn preflight(config: RunConfig) -> Result<Preflight, CoordinatorError> {
 }
 
 /// Names the files of reward programs that have changed since the run was last started.
-pub fn changed_programs(config: &RunConfig) -> Result<Vec<String>, CoordinatorError> {
+pub fn changed_programs(config: &RunConfig) -> Result<Vec<String>, PrepareError> {
     let Some(journal) = trained_journal(config)? else {
         return Ok(Vec::new());
     };
@@ -200,24 +197,23 @@ pub fn changed_programs(config: &RunConfig) -> Result<Vec<String>, CoordinatorEr
 }
 
 /// Opens the run's journal if it has a step. Any other run starts from scratch.
-fn trained_journal(config: &RunConfig) -> Result<Option<JournalReader>, CoordinatorError> {
+fn trained_journal(config: &RunConfig) -> Result<Option<JournalReader>, PrepareError> {
     match JournalReader::open(&config.run_dir().join(JOURNAL_FILE))? {
         Some(journal) if journal.steps_done()? > 0 => Ok(Some(journal)),
         _ => Ok(None),
     }
 }
 
-fn earlier_start(config: &RunConfig) -> Result<EarlierStart, CoordinatorError> {
+fn earlier_start(config: &RunConfig) -> Result<EarlierStart, PrepareError> {
     if trained_journal(config)?.is_none() {
         return Ok(EarlierStart::default());
     }
     EarlierStart::read(&config.run_dir().join(JOURNAL_FILE))
 }
 
-fn load_inputs(config: RunConfig, earlier: &EarlierStart) -> Result<Inputs, CoordinatorError> {
+fn load_inputs(config: RunConfig, earlier: &EarlierStart) -> Result<Inputs, PrepareError> {
     // The run itself shows the notes when it starts.
-    let (events, _unread) = mpsc::unbounded_channel();
-    Inputs::load(config, earlier.clone(), &events)
+    Inputs::load(config, earlier.clone(), drop)
 }
 
 /// Filters `data` by the pass rates that the run has measured. Returns false if it has none for these
@@ -227,7 +223,7 @@ fn restore_training_set(
     text: &TextModel,
     data: &mut Dataset,
     earlier: &EarlierStart,
-) -> Result<bool, CoordinatorError> {
+) -> Result<bool, PrepareError> {
     let Some(range) = config.data.pass_rate else {
         return Ok(true);
     };
@@ -239,7 +235,7 @@ fn restore_training_set(
         adapter: adapter.as_ref(),
         earlier_run: Some(&run_dir),
     };
-    let Some(rates) = pass_rates::stored_rates(policy, data)? else {
+    let Some(rates) = stored_rates(policy, data)? else {
         return Ok(false);
     };
     data.keep_pass_rates(&rates, range)?;

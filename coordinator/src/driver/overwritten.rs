@@ -2,36 +2,17 @@
 //! checked beforehand leaves the old run in place. For failures that show only later, such as a
 //! broken reward program, it is kept in a subfolder until the first step is complete.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fs, path::PathBuf, sync::Arc};
 
 use tina_base::threads;
-use tina_config::RunConfig;
 use tina_proto::v1;
-use tina_run::{folder::RunFolder, fork::ForkSource, journal::Journal};
+use tina_run::{folder::RunFolder, journal::Journal};
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{CoordinatorError, RunSummary, driver::PreparedRun};
 
-/// Starting the run would delete something that it needs.
-#[derive(Debug, thiserror::Error)]
-pub enum OverwriteError {
-    #[error(
-        "--from {parent}: the fork would replace its parent in {folder}; give it another run.name"
-    )]
-    Parent { parent: ForkSource, folder: PathBuf },
-    #[error(
-        "{key}: {path} belongs to the run that --overwrite would delete; give the new run another run.name, \
-         or copy the adapter elsewhere first"
-    )]
-    Adapter { key: &'static str, path: PathBuf },
-}
-
 /// Removes what a previous run left in the folder, unless the new run resumes it.
-pub(crate) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(), CoordinatorError> {
+pub(super) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(), CoordinatorError> {
     if !new_run.discard_previous {
         return Ok(());
     }
@@ -43,14 +24,14 @@ pub(crate) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(),
 }
 
 /// The run that `--overwrite` has set aside, if there is one.
-pub(crate) struct OverwrittenRun {
+pub(super) struct OverwrittenRun {
     deletion: Option<JoinHandle<()>>,
 }
 
 impl OverwrittenRun {
     /// Starts a task that deletes the overwritten run once its successor has completed a step. The
     /// steps that a fork has inherited don't count.
-    pub(crate) fn delete_after_first_step(
+    pub(super) fn delete_after_first_step(
         folder: &RunFolder,
         journal: &Journal,
         inherited_steps: u64,
@@ -69,7 +50,7 @@ impl OverwrittenRun {
 
     /// Waits for the deletion after the new run has ended. If that run failed before its first
     /// step, its error says where the overwritten run is.
-    pub(crate) async fn finish(
+    pub(super) async fn finish(
         self,
         outcome: Result<RunSummary, CoordinatorError>,
         folder: &RunFolder,
@@ -116,38 +97,4 @@ fn mention_overwritten_run(mut error: CoordinatorError, folder: &RunFolder) -> C
         );
     }
     error
-}
-
-/// Fails if starting a fork in `folder` would delete its parent.
-pub(crate) fn check_parent(source: &ForkSource, folder: &RunFolder) -> Result<(), OverwriteError> {
-    let is_same = source
-        .folder
-        .canonicalize()
-        .is_ok_and(|parent| parent == folder.path());
-    if !is_same && !folder.clear_would_delete(&source.folder) {
-        return Ok(());
-    }
-    Err(OverwriteError::Parent {
-        parent: source.clone(),
-        folder: folder.path().to_owned(),
-    })
-}
-
-/// Fails if the new run needs an adapter that overwriting would delete.
-pub(crate) fn check(config: &RunConfig, folder: &RunFolder) -> Result<(), OverwriteError> {
-    let adapters = [
-        ("lora.init_from", &config.lora.init_from),
-        ("teacher.adapter", &config.teacher.adapter),
-    ];
-    for (key, path) in adapters {
-        if let Some(path) = path
-            && folder.clear_would_delete(Path::new(path))
-        {
-            return Err(OverwriteError::Adapter {
-                key,
-                path: path.into(),
-            });
-        }
-    }
-    Ok(())
 }

@@ -1,14 +1,16 @@
 //! Checks that the recipes in `deploy/recipes` pass `tina check`, have the paper's hyperparameters,
 //! and render prompts exactly as the paper's code does.
+
 use std::{collections::BTreeSet, path::PathBuf};
 
 use tina_base::device::DeviceName;
 use tina_config::{Advantage, LossName, RunConfig};
-use tina_coordinator::load_config;
 use tina_model::{ChatMessage, ChatRole, ChatTemplate, Dtype};
 
+use crate::load_config;
+
 fn folder() -> PathBuf {
-    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/recipes"))
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/recipes"))
 }
 
 fn recipe(name: &str) -> RunConfig {

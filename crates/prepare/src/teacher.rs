@@ -90,17 +90,17 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
 
 /// The prompt tokens before the user's message, for the policy and for the teacher.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct PromptPrefixes {
+pub struct PromptPrefixes {
     /// The prefix with the run's own system prompt.
-    pub(crate) policy: Vec<u32>,
+    pub policy: Vec<u32>,
     /// The prefix with `teacher.system_prompt` instead.
-    pub(crate) teacher: Vec<u32>,
+    pub teacher: Vec<u32>,
 }
 
 impl PromptPrefixes {
     /// Renders the start of the prompt for the policy and for the teacher. Both prefixes are empty
     /// if the teacher has no system prompt of its own. `text` must have the run's chat template.
-    pub(crate) fn new(config: &RunConfig, text: &TextModel) -> Result<Self, TeacherError> {
+    pub fn new(config: &RunConfig, text: &TextModel) -> Result<Self, TeacherError> {
         let Some(system) = &config.teacher.system_prompt else {
             return Ok(Self::default());
         };

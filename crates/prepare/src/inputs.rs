@@ -18,9 +18,8 @@ use tina_run::{
     status::best_kept_step,
 };
 use tina_scoring::ProgramDigests;
-use tokio::sync::mpsc;
 
-use crate::{CoordinatorError, RunEvent, error::model_error, start::teacher};
+use crate::{PrepareError, model_error, teacher};
 
 /// A resumed run's base model is not the one that it was trained on. The fields `found` and
 /// `recorded` are digests.
@@ -49,9 +48,9 @@ pub enum ChangedModel {
 
 /// What a resumed run, or the parent of a fork, was started with. A new run has the default.
 #[derive(Clone, Default)]
-pub(crate) struct EarlierStart {
+pub struct EarlierStart {
     pub(crate) weight_type: Option<Dtype>,
-    pub(crate) initial_adapter: Option<Digest>,
+    pub initial_adapter: Option<Digest>,
     pub(crate) programs: ProgramDigests,
     pub(crate) model_digest: Option<String>,
     dataset_digest: Option<String>,
@@ -62,7 +61,7 @@ pub(crate) struct EarlierStart {
     /// These steps are the best one, or were when their evaluation was superseded.
     pub(crate) best_steps: Vec<u64>,
     /// The steps that the run continues from.
-    pub(crate) steps_done: u64,
+    pub steps_done: u64,
     /// The steps among them that another run has trained.
     pub(crate) inherited_steps: u64,
     /// Whether evaluations are compared that an earlier release has recorded. It didn't negate a penalty.
@@ -72,7 +71,7 @@ pub(crate) struct EarlierStart {
 }
 
 impl EarlierStart {
-    pub(crate) fn read(path: &Path) -> Result<Self, CoordinatorError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, PrepareError> {
         match JournalReader::open(path)? {
             Some(journal) => {
                 Self::from_journal(&journal, &path.with_file_name(""), journal.steps_done()?)
@@ -81,7 +80,7 @@ impl EarlierStart {
         }
     }
 
-    pub(crate) fn of_parent(source: &ForkSource) -> Result<Self, CoordinatorError> {
+    pub(crate) fn of_parent(source: &ForkSource) -> Result<Self, PrepareError> {
         Ok(Self {
             inherited_steps: source.step,
             is_of_parent: true,
@@ -93,7 +92,7 @@ impl EarlierStart {
         journal: &JournalReader,
         run_dir: &Path,
         steps_done: u64,
-    ) -> Result<Self, CoordinatorError> {
+    ) -> Result<Self, PrepareError> {
         let mut evals = journal.evals()?;
         evals.retain(|eval| eval.step <= steps_done);
         let mut best_steps = journal.former_best_steps()?;
@@ -128,7 +127,7 @@ impl EarlierStart {
         }
     }
 
-    fn hub_commits(&self, config: &RunConfig) -> Result<HubCommits, CoordinatorError> {
+    fn hub_commits(&self, config: &RunConfig) -> Result<HubCommits, PrepareError> {
         match (&self.origin, &self.dataset_digest) {
             (Some(origin), _) => {
                 let mut commits = origin.hub_commits.clone();
@@ -146,7 +145,7 @@ impl EarlierStart {
     }
 
     /// Fails if a resumed run's model has moved to a commit with other weights.
-    fn check_new_commit(&self, config: &RunConfig) -> Result<(), CoordinatorError> {
+    fn check_new_commit(&self, config: &RunConfig) -> Result<(), PrepareError> {
         let (Some(latest), Some(recorded)) = (self.settings.latest(), &self.model_digest) else {
             return Ok(());
         };
@@ -172,17 +171,17 @@ impl EarlierStart {
     }
 }
 
-pub(crate) struct Inputs {
+pub struct Inputs {
     /// The config, with its sources on the Hub pinned to commits.
-    pub(crate) config: RunConfig,
-    pub(crate) text: TextModel,
-    pub(crate) data: Dataset,
-    pub(crate) record: RunRecord,
+    pub config: RunConfig,
+    pub text: TextModel,
+    pub data: Dataset,
+    pub record: RunRecord,
 }
 
 impl Inputs {
     /// Describes the settings and inputs of the steps after `after_step`.
-    pub(crate) fn stage(&self, after_step: u64) -> Stage {
+    pub fn stage(&self, after_step: u64) -> Stage {
         Stage {
             after_step,
             config: self.config.clone(),
@@ -194,12 +193,11 @@ impl Inputs {
     }
 
     /// This function blocks.
-    pub(crate) fn load(
+    pub fn load(
         mut config: RunConfig,
         earlier: EarlierStart,
-        events: &mpsc::UnboundedSender<RunEvent>,
-    ) -> Result<Self, CoordinatorError> {
-        let note = |text| drop(events.send(RunEvent::Note(text)));
+        note: impl Fn(String) + Sync,
+    ) -> Result<Self, PrepareError> {
         let commits = earlier.hub_commits(&config)?;
         commits.apply(&mut config);
         earlier.check_new_commit(&config)?;

@@ -4,9 +4,14 @@ use std::{path::PathBuf, sync::Arc};
 
 use tina_base::digest::{Digest, sha256};
 use tina_config::{FrozenPolicy, RunConfig};
-use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig};
+use tina_model::{Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError};
 
-use crate::start::given_adapters::UnusableAdapter;
+use crate::given_adapters::UnusableAdapter;
+
+/// The seed for the LoRA A matrices of the base model's adapter. B is zero, so A doesn't affect the
+/// outputs, but a fixed seed gives the same digest and therefore the same samples in every
+/// evaluation.
+const BASE_SEED: u64 = 0;
 
 #[derive(Clone, Debug)]
 enum AdapterSource {
@@ -15,17 +20,17 @@ enum AdapterSource {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct InitialAdapter {
+pub struct InitialAdapter {
     source: AdapterSource,
     lora: LoraConfig,
     /// The digest of the adapter as the learner serializes it, which is that of its policy version.
-    pub(super) digest: Digest,
+    pub digest: Digest,
 }
 
 impl InitialAdapter {
     /// Returns `None` if the run measures the base model. `recorded` is the digest of version 0 if
     /// the run has already started. The folder may then be gone, or hold a later adapter.
-    pub(crate) fn find(
+    pub fn find(
         config: &RunConfig,
         model: &ModelConfig,
         recorded: Option<Digest>,
@@ -46,7 +51,7 @@ impl InitialAdapter {
         Ok(Some(adapter))
     }
 
-    pub(crate) fn from_parent(config: &RunConfig, weights: Vec<u8>) -> Self {
+    pub fn from_parent(config: &RunConfig, weights: Vec<u8>) -> Self {
         Self {
             digest: sha256(&weights),
             source: AdapterSource::Parent(weights.into()),
@@ -54,14 +59,14 @@ impl InitialAdapter {
         }
     }
 
-    pub(super) fn description(&self) -> &'static str {
+    pub fn description(&self) -> &'static str {
         match self.source {
             AdapterSource::InitFrom(_) => "the adapter of lora.init_from",
             AdapterSource::Parent(_) => "the adapter that the fork starts from",
         }
     }
 
-    pub(super) fn read(&self, model: &ModelConfig) -> Result<Arc<Vec<u8>>, UnusableAdapter> {
+    pub fn read(&self, model: &ModelConfig) -> Result<Arc<Vec<u8>>, UnusableAdapter> {
         let path = match &self.source {
             AdapterSource::InitFrom(path) => path,
             AdapterSource::Parent(weights) => return Ok(weights.clone()),
@@ -78,4 +83,10 @@ impl InitialAdapter {
         let digest = tina_base::digest::hex(&self.digest);
         format!("{digest} scaled by {}", self.lora.scale())
     }
+}
+
+/// Creates a no-op adapter with the run's LoRA shape.
+pub fn base_adapter(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<Vec<u8>>, ModelError> {
+    let adapter = Adapter::init(lora, model, BASE_SEED)?;
+    Ok(adapter.to_safetensors()?.into())
 }

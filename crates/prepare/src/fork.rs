@@ -17,9 +17,9 @@ use tina_run::{
 use tina_scoring::ProgramDigests;
 
 use crate::{
-    CoordinatorError,
+    PrepareError,
+    inputs::{EarlierStart, Inputs},
     replay::{MissingInput, RecordedStep},
-    start::inputs::{EarlierStart, Inputs},
 };
 
 /// A config that can't continue the run and step of `--from`.
@@ -83,18 +83,18 @@ fn list_changes(settings: &[SettingChange], input: Option<&ChangedInput>) -> Str
     lines.join("\n  ")
 }
 
-pub(crate) struct Fork {
-    pub(crate) source: ForkSource,
-    pub(crate) point: ForkPoint,
+pub struct Fork {
+    pub source: ForkSource,
+    pub point: ForkPoint,
     /// Whether the inherited evaluations had other examples.
-    pub(crate) has_other_held_out: bool,
+    pub has_other_held_out: bool,
     /// The step of the checkpoint from which the learner replays the remaining inherited steps.
     checkpoint: u64,
-    pub(crate) warning: Option<String>,
+    pub warning: Option<String>,
 }
 
 /// The run that is forked, as of the step of the fork.
-pub(crate) struct Parent<'a> {
+pub struct Parent<'a> {
     source: &'a ForkSource,
     earlier: &'a EarlierStart,
     journal: JournalReader,
@@ -103,10 +103,7 @@ pub(crate) struct Parent<'a> {
 }
 
 impl<'a> Parent<'a> {
-    pub(crate) fn open(
-        source: &'a ForkSource,
-        earlier: &'a EarlierStart,
-    ) -> Result<Self, CoordinatorError> {
+    pub fn open(source: &'a ForkSource, earlier: &'a EarlierStart) -> Result<Self, PrepareError> {
         let journal = source.open_journal()?;
         let is_training_run = journal.steps(0)?.len() as u64 == journal.steps_done()?;
         let (Some(latest), true) = (earlier.settings.latest(), is_training_run) else {
@@ -121,7 +118,7 @@ impl<'a> Parent<'a> {
     }
 
     /// Makes the checks that don't depend on which examples are trained on.
-    pub(crate) fn check_settings(&self, inputs: &Inputs) -> Result<(), CoordinatorError> {
+    pub(crate) fn check_settings(&self, inputs: &Inputs) -> Result<(), PrepareError> {
         let config = &inputs.config;
         let mut fixed = SettingChange::between(self.latest, config);
         fixed.retain(|change| is_fixed(change, self.latest, config));
@@ -151,7 +148,7 @@ impl<'a> Parent<'a> {
     }
 
     /// `inputs` must have the fork's final config and examples.
-    pub(crate) fn plan(&self, inputs: &Inputs) -> Result<Fork, CoordinatorError> {
+    pub(crate) fn plan(&self, inputs: &Inputs) -> Result<Fork, PrepareError> {
         let config = &inputs.config;
         let step = self.source.step;
         if config.run.steps < step {
@@ -208,7 +205,7 @@ impl<'a> Parent<'a> {
     }
 
     /// Checks that the steps since the nearest checkpoint can be replayed, and returns its step.
-    fn check_replay(&self, inputs: &Inputs, checkpoints: &[u64]) -> Result<u64, CoordinatorError> {
+    fn check_replay(&self, inputs: &Inputs, checkpoints: &[u64]) -> Result<u64, PrepareError> {
         let last = self.source.step;
         let cannot_rebuild = |missing: MissingInput| {
             self.refusal(ForkRefusal::CannotReplay {
@@ -251,13 +248,13 @@ impl<'a> Parent<'a> {
     }
 
     /// Whether the parent's pass rates hold for `config`, as long as the examples are the same.
-    pub(crate) fn keeps_pass_rates(&self, config: &RunConfig) -> bool {
+    pub fn keeps_pass_rates(&self, config: &RunConfig) -> bool {
         let mut changes = SettingChange::between(self.latest, config).into_iter();
         !changes.any(|change| change.invalidates(config).contains(&Artifact::PassRates))
     }
 
     /// Returns the weights that the fork starts from, to measure its pass rates.
-    pub(crate) fn adapter(&self) -> Result<Vec<u8>, CoordinatorError> {
+    pub fn adapter(&self) -> Result<Vec<u8>, PrepareError> {
         let missing = ForkRefusal::NoAdapter {
             step: self.source.step,
             checkpoints: self.source.checkpoints(&self.journal.run_id()?),
@@ -267,7 +264,7 @@ impl<'a> Parent<'a> {
             .ok_or_else(|| self.refusal(missing))
     }
 
-    fn has_other_held_out(&self, inputs: &Inputs) -> Result<bool, CoordinatorError> {
+    fn has_other_held_out(&self, inputs: &Inputs) -> Result<bool, PrepareError> {
         let Some(evaluated) = self.journal.evals()?.pop() else {
             return Ok(false);
         };
@@ -282,7 +279,7 @@ impl<'a> Parent<'a> {
     }
 
     /// Another dataset or seed may hold out examples that the inherited steps were trained on.
-    fn overlap_warning(&self, inputs: &Inputs) -> Result<Option<String>, CoordinatorError> {
+    fn overlap_warning(&self, inputs: &Inputs) -> Result<Option<String>, PrepareError> {
         let mut trained = BTreeSet::new();
         for step in 1..=self.source.step {
             let frame = PromptFrame::new(self.config_of(step), &inputs.text);
@@ -313,7 +310,7 @@ impl<'a> Parent<'a> {
         self.earlier.settings.config_of(step).unwrap_or(self.latest)
     }
 
-    fn refusal(&self, reason: ForkRefusal) -> CoordinatorError {
+    fn refusal(&self, reason: ForkRefusal) -> PrepareError {
         refusal(self.source, reason)
     }
 }
@@ -345,7 +342,7 @@ pub(crate) fn refuse_unless_forkable(
     earlier: &EarlierStart,
     inputs: &Inputs,
     fingerprint: &str,
-) -> Result<(), CoordinatorError> {
+) -> Result<(), PrepareError> {
     let folder = inputs.config.run_dir();
     let Some(journal) = JournalReader::open(&folder.join(JOURNAL_FILE))? else {
         return Ok(());
@@ -370,7 +367,7 @@ pub(crate) fn refuse_unless_forkable(
         parent.check_settings(inputs)?;
         parent.plan(inputs)
     });
-    let Err(CoordinatorError::Fork(error)) = planned else {
+    let Err(PrepareError::Fork(error)) = planned else {
         return Ok(());
     };
     // The suggested command gets more steps.
@@ -407,7 +404,7 @@ fn check_trained_stages(earlier: &EarlierStart, config: &RunConfig) -> Result<()
     Ok(())
 }
 
-fn refusal(parent: &ForkSource, source: ForkRefusal) -> CoordinatorError {
+fn refusal(parent: &ForkSource, source: ForkRefusal) -> PrepareError {
     let parent = parent.clone();
     ForkError { parent, source }.into()
 }

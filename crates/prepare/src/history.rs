@@ -12,17 +12,14 @@ use tina_run::{
 };
 use tina_scoring::ProgramDigests;
 
-use crate::{
-    initial_policy::measurement::ResultsCopy,
-    start::{fork::Fork, inputs::EarlierStart},
-};
+use crate::{fork::Fork, initial_policy::ResultsCopy, inputs::EarlierStart};
 
 /// What a training run stores when it starts.
-pub(crate) struct RunHistory {
+pub struct RunHistory {
     /// This includes the config of the present start.
-    pub(crate) settings: SettingsHistory,
+    pub settings: SettingsHistory,
     /// What this start's changes of keys, programs and examples make unusable.
-    pub(crate) invalidated: BTreeSet<Artifact>,
+    pub invalidated: BTreeSet<Artifact>,
     /// The adapters of these steps are kept if the evaluations are superseded.
     best_steps: Vec<u64>,
     /// The step that is evaluated anew in that case, unless evaluations are turned off.
@@ -30,16 +27,16 @@ pub(crate) struct RunHistory {
     /// The last step before a resumed run changed its samples or scores. A fork marks its own step.
     step_before_edit: Option<u64>,
     /// This is only set for the start that creates the fork.
-    pub(crate) fork: Option<Fork>,
-    pub(crate) pass_rates: Vec<ResultsCopy>,
+    pub fork: Option<Fork>,
+    pub pass_rates: Vec<ResultsCopy>,
     /// The files of the reward programs at the present start.
-    pub(crate) programs: ProgramDigests,
+    pub programs: ProgramDigests,
     /// A warning for each of those files that has changed since the run was last started.
-    pub(crate) program_warnings: Vec<String>,
+    pub program_warnings: Vec<String>,
 }
 
 impl RunHistory {
-    pub(crate) fn new(
+    pub fn new(
         earlier: &EarlierStart,
         record: &RunRecord,
         stage: Stage,
@@ -73,12 +70,12 @@ impl RunHistory {
     }
 
     /// Whether [`Self::journal_writes`] changes the records of earlier steps or evaluations.
-    pub(crate) fn changes_records(&self) -> bool {
+    pub fn changes_records(&self) -> bool {
         !self.invalidated.is_empty()
     }
 
     /// The new settings come last, so that a crash in between doesn't hide the change.
-    pub(crate) fn journal_writes(&self) -> Vec<JournalWrite> {
+    pub fn journal_writes(&self) -> Vec<JournalWrite> {
         let mut writes = Vec::new();
         if self.invalidated.contains(&Artifact::Evaluations) {
             writes.push(JournalWrite::SupersedeEvaluations(self.best_steps.clone()));
@@ -135,7 +132,7 @@ fn evaluates_penalty(config: &RunConfig) -> bool {
 }
 
 /// Returns how the steps that are done chose their prompts.
-pub(crate) fn earlier_steps(earlier: &EarlierStart) -> Vec<EarlierSteps> {
+pub fn earlier_steps(earlier: &EarlierStart) -> Vec<EarlierSteps> {
     let stages = earlier.settings.stages();
     let ends = stages.iter().skip(1).map(|next| next.after_step);
     let mut all = Vec::new();

@@ -14,7 +14,7 @@ use tina_run::{
     settings_history::SettingsHistory,
 };
 
-use crate::CoordinatorError;
+use crate::PrepareError;
 
 /// Reads a config file with overrides (`section.key=value`), as [`RunConfig::load`] does.
 pub fn load_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
@@ -42,7 +42,7 @@ pub fn resolve_settings(
     sets: &[String],
     from: StartFrom<'_>,
     notify: impl Fn(&str),
-) -> Result<Settings, CoordinatorError> {
+) -> Result<Settings, PrepareError> {
     let owner = owner(path);
     let earlier = match from {
         StartFrom::Scratch => None,
@@ -79,7 +79,7 @@ fn owner(config_path: &Path) -> Option<Settings> {
     last_start(&owning_run(config_path)?).ok()?
 }
 
-fn last_start(run_dir: &Path) -> Result<Option<Settings>, CoordinatorError> {
+fn last_start(run_dir: &Path) -> Result<Option<Settings>, PrepareError> {
     match JournalReader::open(&run_dir.join(JOURNAL_FILE))? {
         Some(journal) => Ok(SettingsHistory::read(&journal, run_dir)?.into_latest()),
         None => Ok(None),
@@ -91,7 +91,7 @@ fn report_resumed(
     was: &RunConfig,
     is: &RunConfig,
     notify: impl Fn(&str),
-) -> Result<(), CoordinatorError> {
+) -> Result<(), PrepareError> {
     let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
         return Ok(());
     };
@@ -273,7 +273,7 @@ kind = "numeric"
 
     #[test]
     fn the_configs_to_start_from_are_fine_as_they_are() {
-        let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy"));
+        let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy"));
         let mut files = 0;
         for entry in std::fs::read_dir(folder).expect("deploy") {
             let path = entry.expect("an entry").path();

@@ -7,8 +7,6 @@ use tina_config::{RunConfig, SettingChange};
 use tina_data::{Dataset, Prompt};
 use tina_run::{journal::PromptRow, settings_history::Stage};
 
-use crate::driver::prompt_without_row;
-
 /// These keys decide the targets of an SFT step, or the constraints of each example.
 const OF_EXAMPLES: [&str; 4] = [
     "sft.all_turns",
@@ -35,28 +33,28 @@ impl fmt::Display for MissingInput {
     }
 }
 
-pub(crate) struct RecordedStep<'a> {
-    pub(crate) step: u64,
+pub struct RecordedStep<'a> {
+    pub step: u64,
     /// The settings and inputs that the step was trained with.
-    pub(crate) stage: &'a Stage,
-    pub(crate) prompts: Vec<PromptRow>,
+    pub stage: &'a Stage,
+    pub prompts: Vec<PromptRow>,
 }
 
 impl RecordedStep<'_> {
-    pub(crate) fn needs_teacher(&self) -> bool {
+    pub fn needs_teacher(&self) -> bool {
         let config = &self.stage.config;
         config.has_teacher() && config.stage(self.step).is_rl()
     }
 
     /// Earlier releases recorded neither SFT targets nor the constraints of single examples.
-    pub(crate) fn needs_examples(&self) -> bool {
+    pub fn needs_examples(&self) -> bool {
         let config = &self.stage.config;
         let has_constraints = config.data.form_field.is_some() || config.sampling.tool_schemas;
         config.is_offline_sft_step(self.step) || has_constraints && !config.has_environment()
     }
 
     /// The learner runs the teacher again, and only has that of `current`.
-    pub(crate) fn check_teacher(&self, current: &Stage) -> Result<(), MissingInput> {
+    pub fn check_teacher(&self, current: &Stage) -> Result<(), MissingInput> {
         if !self.needs_teacher() {
             return Ok(());
         }
@@ -80,7 +78,7 @@ impl RecordedStep<'_> {
 
     /// Returns the prompts of a step without a record, by their group's number, for a run that has
     /// `current` and `data` now.
-    pub(crate) fn into_prompts(
+    pub fn into_prompts(
         self,
         current: &Stage,
         data: &Dataset,
@@ -88,7 +86,7 @@ impl RecordedStep<'_> {
         let mut prompts = BTreeMap::new();
         if !self.needs_examples() {
             for row in self.prompts {
-                let prompt = prompt_without_row(row.example_id, row.text, row.tokens);
+                let prompt = Prompt::without_row(row.example_id, row.text, row.tokens);
                 prompts.insert(row.group.number(), Arc::new(prompt));
             }
             return Ok(prompts);

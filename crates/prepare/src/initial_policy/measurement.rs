@@ -1,76 +1,56 @@
-//! Evaluates the initial policy on a run's training examples, with the run's sampling parameters and
-//! workers. That policy is the base model, with the adapter that the run starts from, if any.
+//! The stored completions of the initial policy on a run's training examples, with the run's sampling
+//! parameters. That policy is the base model, with the adapter that the run starts from, if any.
 //!
 //! The results are cached in a directory named by a hash of the settings and of the content of every
 //! input. Later runs and `tina try` with the same hash reuse the journal, and an interrupted
 //! measurement resumes. A run keeps its own copy, so that it resumes with the same examples even
-//! after a reward program was corrected. Processes that need the same results at once take turns, so
-//! only the first one samples.
+//! after a reward program was corrected.
 
 use std::{
     ffi::OsString,
-    fs::{self, File, TryLockError},
-    future::pending,
-    io,
+    fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
 };
 
 use tina_base::{
-    Version,
     atomic_file::move_into_place,
     digest::{hex, sha256},
 };
 use tina_config::{RunConfig, retain_keys};
 use tina_data::Dataset;
-use tina_model::{LoraConfig, LoraModule, TextModel};
+use tina_model::{LoraModule, TextModel};
 use tina_reward::Reward;
 use tina_run::{
     folder::{FolderError, JOURNAL_FILE, PASS_RATES},
     journal::JournalReader,
 };
 use tina_scoring::ProgramDigests;
-use tokio::{
-    sync::{mpsc, watch},
-    time::{Instant, sleep},
-};
 use toml::Table;
 
-use super::initial_adapter::InitialAdapter;
-use crate::{
-    CoordinatorError, RunEvent, StopRequests,
-    error::model_error,
-    evaluation::{
-        EvaluationFolder, EvaluationRun, FixedPolicies, FixedPolicy, Weights, WorkerSettings,
-        base_adapter,
-    },
-};
+use super::InitialAdapter;
+use crate::PrepareError;
 
 /// The step under which the results are stored. Only the initial policy is evaluated, which
 /// is that of step 0.
-pub(crate) const ROUND: u64 = 0;
-
-/// The file in a measurement's folder that is locked by the process whose turn it is to sample.
-const TURN_LOCK: &str = "turn.lock";
-const TURN_INTERVAL: Duration = Duration::from_millis(100);
+pub const ROUND: u64 = 0;
 
 /// The policy that a run starts from.
 #[derive(Clone, Copy)]
-pub(crate) struct InitialPolicy<'a> {
-    pub(crate) run: &'a RunConfig,
-    pub(crate) text: &'a TextModel,
-    pub(crate) adapter: Option<&'a InitialAdapter>,
+pub struct InitialPolicy<'a> {
+    pub run: &'a RunConfig,
+    pub text: &'a TextModel,
+    pub adapter: Option<&'a InitialAdapter>,
     /// The folder of the run that is resumed or forked, whose results must be kept.
-    pub(crate) earlier_run: Option<&'a Path>,
+    pub earlier_run: Option<&'a Path>,
 }
 
-/// Samples several completions per example from the initial policy and stores them.
-pub(crate) struct Measurement {
-    config: RunConfig,
-    fingerprint: String,
-    adapter: Option<InitialAdapter>,
-    pub(crate) data: Dataset,
+/// Several completions per example from the initial policy, which may have yet to be sampled.
+pub struct Measurement {
+    /// The config of the evaluation that samples them.
+    pub config: RunConfig,
+    pub fingerprint: String,
+    pub adapter: Option<InitialAdapter>,
+    pub data: Dataset,
     /// The run's own copy of the results database, which is uploaded to `run.store` with the run.
     copy: PathBuf,
     is_resumed: bool,
@@ -80,7 +60,7 @@ pub(crate) struct Measurement {
 impl Measurement {
     /// Whether cached results may exist for `run`. A definite answer would require loading the
     /// model and the dataset.
-    pub(crate) fn may_be_stored(run: &RunConfig) -> bool {
+    pub fn may_be_stored(run: &RunConfig) -> bool {
         Path::new(&run.run.dir).join(PASS_RATES).exists()
     }
 
@@ -128,7 +108,7 @@ impl Measurement {
         }
     }
 
-    fn journal(&self) -> PathBuf {
+    pub fn journal(&self) -> PathBuf {
         self.config.run_dir().join(JOURNAL_FILE)
     }
 
@@ -147,7 +127,7 @@ impl Measurement {
     }
 
     /// Returns the results database if all completions have been sampled.
-    pub(crate) fn done(&self) -> Result<Option<JournalReader>, CoordinatorError> {
+    pub fn done(&self) -> Result<Option<JournalReader>, PrepareError> {
         let path = if self.has_own_copy() {
             self.copy.clone()
         } else {
@@ -159,42 +139,8 @@ impl Measurement {
         Ok((!reader.evals()?.is_empty()).then_some(reader))
     }
 
-    /// Samples the missing completions and returns the results database. Partial results are kept
-    /// if the user interrupts sampling. `notify` receives progress events.
-    pub(crate) async fn complete(
-        &self,
-        text: &TextModel,
-        workers: &WorkerSettings,
-        notify: impl Fn(RunEvent),
-        shutdown: &mut watch::Receiver<StopRequests>,
-    ) -> Result<JournalReader, CoordinatorError> {
-        if let Some(cached) = self.cached()? {
-            return Ok(cached);
-        }
-        let _turn = self.wait_for_turn(&notify, shutdown).await?;
-        if let Some(cached) = self.cached()? {
-            return Ok(cached);
-        }
-
-        let evaluation = EvaluationRun {
-            policies: FixedPolicies::single(self.policy(text)?),
-            config: Arc::new(self.config.clone()),
-            fingerprint: self.fingerprint.clone(),
-            text: text.clone(),
-            data: self.data.clone(),
-            workers: *workers,
-            required_model_digest: None,
-        };
-        let folder = EvaluationFolder::claim(&self.config)?;
-        sample_until_stopped(evaluation, folder, &notify, shutdown).await?;
-
-        self.done()?.ok_or_else(|| CoordinatorError::NoPassRates {
-            journal: self.journal(),
-        })
-    }
-
     /// Works like [`Self::done`], and warns about flaws of the results.
-    fn cached(&self) -> Result<Option<JournalReader>, CoordinatorError> {
+    pub fn cached(&self) -> Result<Option<JournalReader>, PrepareError> {
         let Some(done) = self.done()? else {
             return Ok(None);
         };
@@ -204,62 +150,9 @@ impl Measurement {
         Ok(Some(done))
     }
 
-    /// Waits until no other process samples this measurement, and keeps others waiting until the returned
-    /// file is closed. There is no deadline, because the other process may take hours. Its lock ends with it.
-    async fn wait_for_turn(
-        &self,
-        notify: &impl Fn(RunEvent),
-        shutdown: &mut watch::Receiver<StopRequests>,
-    ) -> Result<File, CoordinatorError> {
-        let folder = self.config.run_dir();
-        let path = folder.join(TURN_LOCK);
-        let failed = |source| FolderError::file(&path, &source);
-        fs::create_dir_all(&folder).map_err(failed)?;
-        let file = File::options().create(true).append(true).open(&path);
-        let file = file.map_err(failed)?;
-
-        let mut note = Some(format!(
-            "waiting for another process, which is sampling the same completions in {}",
-            folder.display()
-        ));
-        loop {
-            match file.try_lock() {
-                Ok(()) => return Ok(file),
-                Err(TryLockError::Error(source)) => return Err(failed(source).into()),
-                Err(TryLockError::WouldBlock) => {}
-            }
-            if let Some(note) = note.take() {
-                notify(RunEvent::Note(note));
-            }
-            if shutdown.borrow().any() {
-                return Err(CoordinatorError::NotStarted);
-            }
-            sleep(TURN_INTERVAL).await;
-        }
-    }
-
-    /// Returns the policy to sample from. The base model is represented by a no-op adapter.
-    fn policy(&self, text: &TextModel) -> Result<FixedPolicy, CoordinatorError> {
-        let (bytes, digest) = if let Some(adapter) = &self.adapter {
-            (adapter.read(&text.config)?, adapter.digest)
-        } else {
-            let bytes = base_adapter(&LoraConfig::from(&self.config.lora), &text.config);
-            let bytes = bytes.map_err(model_error(&self.config))?;
-            let digest = sha256(&bytes);
-            (bytes, digest)
-        };
-        Ok(FixedPolicy {
-            version: Version {
-                step: ROUND,
-                digest,
-            },
-            weights: Weights::Bytes(bytes),
-        })
-    }
-
     /// Warns if cached results have unscored completions, as they do after a judge's outage. They
     /// aren't discarded, because a resumed run must keep the examples that they have selected.
-    fn unscored_warning(&self, done: &JournalReader) -> Result<Option<String>, CoordinatorError> {
+    fn unscored_warning(&self, done: &JournalReader) -> Result<Option<String>, PrepareError> {
         let completions = done.eval_completions(ROUND)?;
         let unscored = completions.iter().filter(|one| !one.judged).count();
         let mut places = self.config.run_dir().display().to_string();
@@ -276,7 +169,7 @@ impl Measurement {
     }
 
     /// Describes the run's own copy of the finished results.
-    pub(crate) fn copy_for_run(&self) -> ResultsCopy {
+    pub fn copy_for_run(&self) -> ResultsCopy {
         ResultsCopy {
             source: if self.has_own_copy() {
                 self.copy.clone()
@@ -288,52 +181,15 @@ impl Measurement {
     }
 }
 
-/// Runs `evaluation` and passes its events to `notify`. The first request to stop ends it at once,
-/// because the completions so far are kept.
-async fn sample_until_stopped(
-    evaluation: EvaluationRun,
-    folder: EvaluationFolder,
-    notify: &impl Fn(RunEvent),
-    shutdown: &mut watch::Receiver<StopRequests>,
-) -> Result<(), CoordinatorError> {
-    let (events, mut heard) = mpsc::unbounded_channel();
-    let (stop, stops) = watch::channel(StopRequests::default());
-    let meanwhile = async {
-        let stopping = async {
-            if let Ok(requests) = shutdown.wait_for(StopRequests::any).await {
-                stop.send_replace(requests.immediate());
-            }
-            pending::<()>().await;
-        };
-        let telling = async {
-            while let Some(event) = heard.recv().await {
-                notify(event);
-            }
-        };
-        tokio::join!(stopping, telling);
-    };
-
-    let outcome = tokio::select! {
-        biased;
-        outcome = evaluation.run(folder, Instant::now(), events, stops) => outcome,
-        () = meanwhile => Err(CoordinatorError::NotStarted),
-    };
-    match outcome {
-        Ok(_) => Ok(()),
-        Err(CoordinatorError::Interrupted(_)) => Err(CoordinatorError::NotStarted),
-        Err(error) => Err(error),
-    }
-}
-
 /// Results that are copied into a run's folder. That has to wait until a run that is overwritten has
 /// been set aside with its own results.
-pub(crate) struct ResultsCopy {
+pub struct ResultsCopy {
     source: PathBuf,
     name: OsString,
 }
 
 impl ResultsCopy {
-    pub(crate) fn write(&self, run_dir: &Path) -> Result<(), CoordinatorError> {
+    pub fn write(&self, run_dir: &Path) -> Result<(), PrepareError> {
         let folder = run_dir.join(PASS_RATES);
         let copy = folder.join(&self.name);
         if copy.exists() {

@@ -1,0 +1,77 @@
+//! Tells the user about a run's examples before it starts.
+
+use tina_config::RunConfig;
+use tina_data::{Dataset, PromptFrame, ReferenceReport};
+use tina_run::open::overlap::{EvaluatedPrompts, HELD_OUT};
+
+use crate::{Inputs, PrepareError};
+
+/// Tells the user what the run trains on and how it is evaluated. Fails if the rewards can't score
+/// the dataset's reference answers.
+pub fn describe_data(
+    config: &RunConfig,
+    data: &Dataset,
+    note: impl Fn(String),
+) -> Result<(), PrepareError> {
+    note(data.summary());
+    for suite in data.suites() {
+        let scorer = if suite.is_benchmark() {
+            "the answer verifier"
+        } else {
+            "the run's reward (for a math benchmark, set eval.suite_prompt = \"paper\")"
+        };
+        let examples = tina_results::words::count(suite.prompts.len() as u64, "example");
+        note(format!(
+            "suite {}: {examples}, scored by {scorer}",
+            suite.name
+        ));
+    }
+    if config.sft.source.is_some() && config.sft.steps == 0 {
+        note("sft.source isn't used, because sft.steps is 0".to_owned());
+    }
+
+    if let Some(name) = config.doubtful_eval_reward()
+        && config.eval_examples() > 0
+    {
+        note(format!(
+            "evaluations count a completion as correct if the reward {name:?} gives it 1; if that \
+             doesn't check the answer, set eval.reward to a reward that does"
+        ));
+    }
+
+    if let Some(name) = config.doubtful_eval_reward()
+        && config.explores()
+    {
+        note(format!(
+            "exploration measures success by the reward {name:?} alone; eval.reward selects another"
+        ));
+    }
+
+    match ReferenceReport::new(config, data, false).error_message() {
+        // SFT trains without rewards, so only its evaluations are affected.
+        Some(message) if config.is_sft_only() => {
+            note(format!("evaluations will say little, because {message}"))
+        }
+        Some(report) => return Err(PrepareError::UnusableReferences { report }),
+        None => {}
+    }
+
+    for row in data.report().first_bad() {
+        note(format!("skipped: {row}"));
+    }
+    Ok(())
+}
+
+/// Warns if the adapter of `lora.init_from` was trained on the run's held-out examples.
+pub fn inherited_overlap(inputs: &Inputs) -> Option<String> {
+    let Inputs {
+        config,
+        text,
+        data,
+        record,
+    } = inputs;
+    let held_out = data.held_out(config.eval_examples());
+    let texts = held_out.iter().map(|prompt| &*prompt.text);
+    let prompts = EvaluatedPrompts::new(HELD_OUT, &PromptFrame::new(config, text), texts);
+    prompts.initial_adapter_caveat(record.origin.initial_adapter.as_ref())
+}

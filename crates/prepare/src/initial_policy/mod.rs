@@ -1,0 +1,17 @@
+//! The policy that a run starts from, and what is stored about its results on the training examples.
+//! They filter the examples by difficulty (`data.pass_rate`), and `tina try` shows a few of them. The
+//! coordinator samples what is missing.
+
+mod initial_adapter;
+mod measurement;
+mod pass_rates;
+
+pub(crate) use self::pass_rates::stored_rates;
+pub use self::{
+    initial_adapter::{InitialAdapter, base_adapter},
+    measurement::{InitialPolicy, Measurement, ROUND, ResultsCopy},
+    pass_rates::{
+        PASS_RATE_SAMPLES, PassRates, TRIAL_EXAMPLES, TRIAL_SAMPLES, add_results, are_inherited,
+        best_completions, parts, trial_measurement,
+    },
+};

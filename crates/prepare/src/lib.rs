@@ -1,0 +1,55 @@
+//! What happens before a run's first step: its config and inputs are loaded and checked. Nothing here
+//! samples or starts a process of the run, so commands use it without a coordinator.
+//!
+//! - [`StartOptions`] has the steps of preparing a training run, and [`preflight()`] makes their checks
+//!   without starting.
+//! - `config_file` loads and validates the config, and `derive` fills in defaults from the model.
+//! - `devices` checks the GPUs and chooses their backends, and `weight_type` selects a quantization for
+//!   small GPUs. `exclusive` refuses several processes on a GPU that allows one.
+//! - `inputs` loads the tokenizer and the dataset, `describe` tells the user about them, and `sft` chooses
+//!   the examples of SFT steps. `teacher` and `given_adapters` validate the other models and adapters
+//!   that a config names.
+//! - [`initial_policy`] finds the stored results of the policy that the run starts from.
+//! - [`fork`] checks a run that starts from a step of another, and [`replay`] that the steps since its
+//!   checkpoint can be trained again. `history` continues the record of a run's settings, and
+//!   `overwrite` protects the files of a run that is being replaced.
+
+mod config_file;
+mod derive;
+mod describe;
+mod devices;
+mod error;
+mod exclusive;
+pub mod fork;
+mod given_adapters;
+mod history;
+pub mod initial_policy;
+mod inputs;
+mod overwrite;
+mod preflight;
+#[cfg(test)]
+mod recipes;
+pub mod replay;
+mod sft;
+mod start;
+mod stopping;
+mod teacher;
+mod weight_type;
+
+pub use self::{
+    config_file::{StartFrom, explain_config, load_config, locate_config, resolve_settings},
+    derive::{fill_unset, learning_rate, settle_steps},
+    describe::{describe_data, inherited_overlap},
+    devices::{DeviceError, Fallbacks, LocalDevices},
+    error::{PrepareError, model_error},
+    given_adapters::UnusableAdapter,
+    history::{RunHistory, earlier_steps},
+    inputs::{ChangedModel, EarlierStart, Inputs},
+    overwrite::OverwriteError,
+    preflight::{Input, InputDigests, Preflight, changed_programs, preflight},
+    sft::sft_examples,
+    start::StartOptions,
+    stopping::run_unless_stopped,
+    teacher::{PromptPrefixes, TeacherError},
+    weight_type::widest_that_fits,
+};

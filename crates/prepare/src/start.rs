@@ -1,0 +1,184 @@
+//! The steps of preparing a new, resumed or forked training run, in the order in which they are taken.
+
+use tina_config::{Choices, Importance, RunConfig};
+use tina_run::{StopRequests, folder::RunFolder, fork::ForkSource, journal};
+use tokio::sync::watch;
+
+use crate::{
+    EarlierStart, Fallbacks, Inputs, LocalDevices, PrepareError,
+    derive::derive_defaults,
+    fork::{Fork, Parent, refuse_unless_forkable},
+    given_adapters,
+    inputs::check_weights,
+    overwrite, run_unless_stopped, weight_type,
+};
+
+#[derive(Clone, Debug)]
+pub struct StartOptions {
+    pub config: RunConfig,
+    /// The run records these for its later starts and its forks.
+    pub choices: Choices,
+    pub resume: bool,
+    /// The run and the step that a new run starts from, if it is a fork.
+    pub fork: Option<ForkSource>,
+    /// Whether to delete an existing run of this name.
+    pub overwrite: bool,
+    /// Whether to start the local processes listed in the config.
+    pub launch: bool,
+}
+
+impl StartOptions {
+    /// Locks the run's folder, and makes the checks that need neither the model nor the dataset.
+    pub fn claim_folder(&self) -> Result<RunFolder, PrepareError> {
+        if self.launch {
+            LocalDevices::for_training(&self.config).check()?;
+        }
+        let folder = RunFolder::claim(&self.config, self.resume, self.overwrite)?;
+        folder.check_links()?;
+        if let Some(source) = &self.fork {
+            overwrite::check_parent(source, &folder)?;
+        }
+        if self.overwrite || folder.overwritten_run().is_some() {
+            overwrite::check(&self.config, &folder)?;
+        }
+        Ok(folder)
+    }
+
+    pub fn earlier_start(
+        &self,
+        folder: &RunFolder,
+        note: impl Fn(String),
+    ) -> Result<EarlierStart, PrepareError> {
+        if self.resume {
+            return EarlierStart::read(&folder.journal());
+        }
+        if let Some(source) = &self.fork {
+            return EarlierStart::of_parent(source);
+        }
+        if !self.overwrite && folder.journal().exists() {
+            note(
+                "an earlier attempt at this run completed no steps, so it starts from scratch"
+                    .to_owned(),
+            );
+        }
+        Ok(EarlierStart::default())
+    }
+
+    /// Loads the run's inputs, and fills in the config keys that are derived from them.
+    pub async fn load_inputs(
+        &self,
+        earlier: &EarlierStart,
+        note: impl Fn(String) + Clone + Send + Sync + 'static,
+        shutdown: &mut watch::Receiver<StopRequests>,
+    ) -> Result<Inputs, PrepareError> {
+        let source = &self.config.model.source;
+        note(format!(
+            "opening the model {source} (downloaded first if necessary)"
+        ));
+        let load = {
+            let (options, earlier, note) = (self.clone(), earlier.clone(), note.clone());
+            move || options.load_and_check(&earlier, note)
+        };
+        let mut inputs = run_unless_stopped(shutdown, load).await?;
+
+        derive_defaults(&mut inputs.config, &inputs.text, &inputs.data, &note);
+        uncorrected_staleness(&inputs.config, earlier).map(&note);
+        Ok(inputs)
+    }
+
+    /// This function blocks.
+    fn load_and_check(
+        &self,
+        earlier: &EarlierStart,
+        note: impl Fn(String) + Sync,
+    ) -> Result<Inputs, PrepareError> {
+        let inputs = Inputs::load(self.config.clone(), earlier.clone(), &note)?;
+        // Without local processes, only other machines need the weights.
+        if !self.launch {
+            return Ok(inputs);
+        }
+
+        if let Some(recorded) = &earlier.model_digest {
+            check_weights(&inputs.config, recorded)?;
+        }
+        given_adapters::check(&inputs.config, &inputs.text.config, earlier)?;
+        given_adapters::announce(&inputs.config, earlier, note);
+        Ok(inputs)
+    }
+
+    /// Chooses the backends and the weight type for this machine's GPUs.
+    pub fn fit_to_devices(
+        &self,
+        earlier: &EarlierStart,
+        inputs: &mut Inputs,
+        note: impl Fn(String),
+    ) -> Result<Fallbacks, PrepareError> {
+        let (config, model) = (&mut inputs.config, &inputs.text.config);
+        let begun_with = earlier.weight_type;
+        let mut fallbacks = Fallbacks::default();
+        if self.launch {
+            fallbacks = LocalDevices::for_training(config).choose_backends(model, begun_with)?;
+            fallbacks.note().map(&note);
+        }
+
+        let longest = inputs.data.longest_prompt() + config.max_tokens() as usize;
+        weight_type::select_quantization(config, model, longest, begun_with, &fallbacks).map(&note);
+        Ok(fallbacks)
+    }
+
+    /// Refuses the changes of a fork or a resumed run that can be found before its examples are filtered.
+    pub fn check_changes(
+        &self,
+        earlier: &EarlierStart,
+        inputs: &Inputs,
+    ) -> Result<(), PrepareError> {
+        if let Some(source) = &self.fork {
+            Parent::open(source, earlier)?.check_settings(inputs)?;
+        } else if self.resume {
+            refuse_unless_forkable(earlier, inputs, &self.fingerprint(earlier, &inputs.config))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the part of `config` that the run's journal compares with its own.
+    pub fn fingerprint(&self, earlier: &EarlierStart, config: &RunConfig) -> String {
+        match earlier.settings.latest() {
+            Some(previous) if self.resume => {
+                journal::resumed_fingerprint(config, &self.choices, previous, &earlier.fingerprint)
+            }
+            _ => journal::fingerprint(config),
+        }
+    }
+
+    pub fn plan_fork(
+        &self,
+        earlier: &EarlierStart,
+        inputs: &mut Inputs,
+        note: impl Fn(String),
+    ) -> Result<Option<Fork>, PrepareError> {
+        let Some(source) = &self.fork else {
+            return Ok(None);
+        };
+        let fork = Parent::open(source, earlier)?.plan(inputs)?;
+        fork.notes().into_iter().for_each(note);
+        inputs.record.accept_changes();
+        Ok(Some(fork))
+    }
+}
+
+/// Warns if a synchronous run resumes with staleness. It keeps its `algorithm.importance`, whereas a
+/// new run would get a correction.
+fn uncorrected_staleness(config: &RunConfig, earlier: &EarlierStart) -> Option<String> {
+    let was_synchronous = earlier.settings.latest()?.algorithm.max_staleness == 0;
+    let algorithm = &config.algorithm;
+    let is_uncorrected = algorithm.max_staleness > 0 && algorithm.importance() == Importance::None;
+    if !was_synchronous || !is_uncorrected {
+        return None;
+    }
+    Some(format!(
+        "the run was synchronous, and goes on with algorithm.max_staleness = {} but without importance \
+         sampling. A fork (--from) gets that correction by default; --set algorithm.max_staleness=0 \
+         keeps the run on-policy",
+        algorithm.max_staleness
+    ))
+}
