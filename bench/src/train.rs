@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use serde_json::{Value, json};
 use tina_learner::{
     LearnerRun,
-    batch::{Batch, Group, ScoredSample},
+    batch::{Batch, Group, ScoredSample, Staleness},
     checkpoint::CheckpointStore,
     settings::{Settings, TrainSettings},
 };
@@ -134,7 +134,7 @@ fn group(id: u64, prompt: Vec<u32>, mut completions: Vec<(Vec<u32>, Vec<f32>)>) 
         // The rewards are distinct, and none equals their mean.
         reward: Some(((index + 1) as f64).ln()),
         truncated: index >= count,
-        staleness: (0, 0),
+        staleness: Staleness::default(),
     };
     Group {
         id,

@@ -47,10 +47,17 @@ pub struct ScoredSample {
     pub reward: Option<f64>,
     /// Whether the sample was cut off at the token limit.
     pub truncated: bool,
-    /// The sum and the maximum of the tokens' staleness, which measures how far off-policy they
-    /// are. A token's staleness is the number of policy versions between its sampling and this
-    /// step.
-    pub staleness: (u64, u64),
+    pub staleness: Staleness,
+}
+
+/// How far off-policy a sample is. A token's staleness is the number of policy versions between its
+/// sampling and this step.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Staleness {
+    /// The sum over the sample's tokens.
+    pub sum: u64,
+    /// The staleness of the oldest token.
+    pub max: u64,
 }
 
 impl ScoredSample {
@@ -98,13 +105,13 @@ impl Batch {
     /// The average staleness of a token, in policy versions.
     pub fn staleness_mean(&self) -> f64 {
         let tokens: usize = self.samples().map(ScoredSample::token_count).sum();
-        let sum: u64 = self.samples().map(|sample| sample.staleness.0).sum();
+        let sum: u64 = self.samples().map(|sample| sample.staleness.sum).sum();
         sum as f64 / tokens.max(1) as f64
     }
 
     /// The highest staleness of a token, in policy versions.
     pub fn staleness_max(&self) -> u64 {
-        let all = self.samples().map(|sample| sample.staleness.1);
+        let all = self.samples().map(|sample| sample.staleness.max);
         all.max().unwrap_or(0)
     }
 }
@@ -244,7 +251,7 @@ impl BatchAssembler {
         }
         let is_empty_episode = completion.tokens.is_empty() && completion.episode.is_some();
         let staleness = if is_empty_episode {
-            (0, 0)
+            Staleness::default()
         } else {
             self.staleness(&completion)?
         };
@@ -337,10 +344,9 @@ impl BatchAssembler {
         })
     }
 
-    /// Returns the sum and the maximum of the tokens' staleness, in policy versions. Fails if a
-    /// token was sampled by a version that is neither the current one nor listed in the
+    /// Fails if a token was sampled by a version that is neither the current one nor listed in the
     /// coordinator's `BeginStep` message.
-    fn staleness(&self, completion: &Completion) -> Result<(u64, u64), InvalidSample> {
+    fn staleness(&self, completion: &Completion) -> Result<Staleness, InvalidSample> {
         let spans = &completion.versions;
         let current = &self.current;
         if spans.first().is_none_or(|first| first.start != 0) {
@@ -364,7 +370,7 @@ impl BatchAssembler {
             sum += age * end.saturating_sub(u64::from(span.start));
             max = max.max(age);
         }
-        Ok((sum, max))
+        Ok(Staleness { sum, max })
     }
 }
 

@@ -70,7 +70,7 @@ impl SampledStep {
     pub(crate) fn new(batch: &Batch, adapter: &Adapter) -> Self {
         let mut sequences = Vec::new();
         for sample in batch.samples() {
-            let staleness = sample.staleness.1;
+            let staleness = sample.staleness.max;
             sequences.extend(sample.sequences.iter().map(|one| (one.clone(), staleness)));
         }
         Self {

@@ -384,7 +384,7 @@ mod tests {
             let result = run.step(&batch, &Progress::default()).unwrap();
             // The same samples are trained on again, so they are one version older.
             for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
-                sample.staleness.1 += 1;
+                sample.staleness.max += 1;
             }
             result.metrics.unwrap().loss
         };

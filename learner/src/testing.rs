@@ -10,7 +10,7 @@ use tina_trainer::TrainingSequence;
 
 use crate::{
     LearnerModel, LearnerRun,
-    batch::{Batch, Group, ScoredSample},
+    batch::{Batch, Group, ScoredSample, Staleness},
     checkpoint::CheckpointStore,
     settings::{Settings, TrainSettings},
 };
@@ -136,7 +136,7 @@ pub(crate) fn log_probs(
 /// Makes a sample's gradient infinite, by making its importance ratio overflow f32. Only a
 /// stale sample has its ratio taken against the sampler's log-probs.
 pub(crate) fn make_gradient_infinite(sample: &mut ScoredSample) {
-    sample.staleness = (1, 1);
+    sample.staleness = Staleness { sum: 1, max: 1 };
     Arc::make_mut(&mut sample.sequences[0].logprobs).fill(-1e30);
     sample.reward = Some(-9.0);
 }
@@ -164,7 +164,7 @@ pub(crate) fn batch(decoder: &Decoder, adapter: &Adapter, version: &PolicyVersio
                 // No reward equals the group's mean, so every completion has a non-zero advantage.
                 reward: Some(f64::from(s * s + g)),
                 truncated: false,
-                staleness: (0, 0),
+                staleness: Staleness::default(),
             }
         });
         let samples = samples.collect();

@@ -10,7 +10,7 @@ use tina_trainer::{ConstrainedSpan, Progress};
 
 use super::*;
 use crate::{
-    batch::{Group, ScoredSample},
+    batch::{Group, ScoredSample, Staleness},
     testing::{decoder, settings, trainer},
 };
 
@@ -109,7 +109,7 @@ fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
             }],
             reward: Some(f64::from(u8::from(answer.starts_with("ba")))),
             truncated: false,
-            staleness: (0, 0),
+            staleness: Staleness::default(),
         });
         texts.push(answer);
     }

@@ -4,7 +4,7 @@ use tina_trainer::Progress;
 
 use crate::{
     LearnerRun,
-    batch::{Batch, Group},
+    batch::{Batch, Group, Staleness},
     error::LearnerError,
     replay::RecordedSettings,
     settings::TrainSettings,
@@ -27,7 +27,10 @@ fn spoil(groups: &mut [Group], nats: f32) {
 fn with_staleness(mut batch: Batch, run: &LearnerRun) -> Batch {
     let staleness = run.version.step - batch.version.step;
     for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
-        sample.staleness = (staleness * sample.token_count() as u64, staleness);
+        sample.staleness = Staleness {
+            sum: staleness * sample.token_count() as u64,
+            max: staleness,
+        };
     }
     batch.version = run.version.clone();
     batch

@@ -7,7 +7,7 @@ use tina_trainer::{Progress, TrainingSequence, memory::estimate_step};
 
 use crate::{
     LearnerModel, LearnerRun,
-    batch::{Batch, Group, ScoredSample},
+    batch::{Batch, Group, ScoredSample, Staleness},
     checkpoint::CheckpointStore,
     host::peak_rss_bytes,
     testing,
@@ -78,7 +78,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
             }],
             reward: Some(f64::from(s % 2)),
             truncated: false,
-            staleness: (0, 0),
+            staleness: Staleness::default(),
         };
         Group {
             id: u64::from(g),

@@ -9,7 +9,7 @@ use tina_trainer::{Trainer, TrainerOptions, loss::Aggregation};
 
 use super::*;
 use crate::{
-    batch::{Group, ScoredSample},
+    batch::{Group, ScoredSample, Staleness},
     checkpoint::CheckpointStore,
     settings::TrainSettings,
     testing::{
@@ -187,7 +187,7 @@ fn a_step_makes_the_rewarded_completion_likelier_and_the_other_less() {
         }],
         reward: Some(reward),
         truncated: false,
-        staleness: (0, 0),
+        staleness: Staleness::default(),
     };
     let group = Group {
         id: 1,
@@ -781,7 +781,10 @@ fn rounding_in_the_sampler_changes_no_on_policy_update_and_clips_nothing() {
         let mut run = trainer(settings);
         let mut batch = batch_for(&run);
         for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
-            sample.staleness = (staleness, staleness);
+            sample.staleness = Staleness {
+                sum: staleness,
+                max: staleness,
+            };
             for logprob in Arc::make_mut(&mut sample.sequences[0].logprobs) {
                 *logprob -= rounding;
             }
