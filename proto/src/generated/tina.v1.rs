@@ -2204,12 +2204,15 @@ pub mod rank_message {
         Hello(super::RankHello),
         #[prost(message, tag = "2")]
         Ready(super::RankReady),
+        #[deprecated]
         #[prost(message, tag = "3")]
         PassDone(super::PassDone),
+        #[deprecated]
         #[prost(message, tag = "4")]
         Gradient(super::GradientChunk),
         #[prost(message, tag = "5")]
         Failed(super::RankFailed),
+        #[deprecated]
         #[prost(message, tag = "6")]
         ByLink(super::GradientByLink),
         #[prost(message, tag = "7")]
@@ -2245,11 +2248,11 @@ pub struct RankReady {
     pub model_digest: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub device: ::core::option::Option<DeviceInfo>,
-    /// Unused.
+    #[deprecated]
     #[prost(bytes = "vec", tag = "3")]
     pub gpu_link: ::prost::alloc::vec::Vec<u8>,
 }
-/// Unused. One pass of the job is through; the passes of a node come before its gradient.
+/// One pass of the job is through; the passes of a node come before its gradient.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PassDone {
     #[prost(uint64, tag = "1")]
@@ -2265,7 +2268,7 @@ pub struct PassDone {
     #[prost(float, repeated, tag = "5")]
     pub base_logprobs: ::prost::alloc::vec::Vec<f32>,
 }
-/// Unused. Sums over a pass's tokens (crates/trainer/src/loss: LossStats).
+/// Sums over a pass's tokens (crates/trainer/src/loss: LossStats).
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct PassSums {
     #[prost(double, tag = "1")]
@@ -2294,7 +2297,7 @@ pub struct PassSums {
     #[prost(uint64, tag = "12")]
     pub rows: u64,
 }
-/// Unused. Part of the gradient summed over a node's passes: f32, little-endian, in the order in which
+/// Part of the gradient summed over a node's passes: f32, little-endian, in the order in which
 /// decoders of the agreed numerics keep it. Chunks come in order, without gaps.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GradientChunk {
@@ -2305,7 +2308,7 @@ pub struct GradientChunk {
     #[prost(bytes = "vec", tag = "3")]
     pub data: ::prost::alloc::vec::Vec<u8>,
 }
-/// Unused. In place of a node's chunks: the same bytes come by the rank's link.
+/// In place of a node's chunks: the same bytes come by the rank's link.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GradientByLink {
     #[prost(uint64, tag = "1")]
@@ -2333,10 +2336,13 @@ pub mod rank_command {
     pub enum Command {
         #[prost(message, tag = "1")]
         Welcome(super::RankWelcome),
+        #[deprecated]
         #[prost(message, tag = "2")]
         Job(super::RankJob),
+        #[deprecated]
         #[prost(message, tag = "3")]
         Adapter(super::AdapterChunk),
+        #[deprecated]
         #[prost(message, tag = "4")]
         Pass(super::RankPass),
         #[prost(message, tag = "5")]
@@ -2358,7 +2364,7 @@ pub struct RankWelcome {
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<RunSpec>,
 }
-/// Unused. The adapter follows, if the rank doesn't hold it, then the passes; then the rank computes.
+/// The adapter follows, if the rank doesn't hold it, then the passes; then the rank computes.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankJob {
     #[prost(uint64, tag = "1")]
@@ -2382,7 +2388,7 @@ pub struct RankJob {
     #[prost(bool, tag = "7")]
     pub by_gpu_link: bool,
 }
-/// Unused. Passes [start, end) of a step.
+/// Passes [start, end) of a step.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PassRange {
     #[prost(uint32, tag = "1")]
@@ -2390,7 +2396,7 @@ pub struct PassRange {
     #[prost(uint32, tag = "2")]
     pub end: u32,
 }
-/// Unused. One forward and backward pass, with all that the loss takes of the rest of the batch.
+/// One forward and backward pass, with all that the loss takes of the rest of the batch.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankPass {
     #[prost(uint64, tag = "1")]
@@ -2409,7 +2415,7 @@ pub struct RankPass {
     #[prost(float, repeated, tag = "6")]
     pub base_logprobs: ::prost::alloc::vec::Vec<f32>,
 }
-/// Unused. Completions of one prompt.
+/// Completions of one prompt.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankPart {
     /// Names each completion for dropout.
@@ -2420,7 +2426,6 @@ pub struct RankPart {
     #[prost(message, repeated, tag = "3")]
     pub completions: ::prost::alloc::vec::Vec<RankCompletion>,
 }
-/// Unused.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankCompletion {
     #[prost(uint32, repeated, tag = "1")]
