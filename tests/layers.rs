@@ -46,10 +46,10 @@ const LAYERS: [(Layer, &str); 5] = [
 const EXCEPTIONS: [(&str, &str); 1] = [("environment", "serve")];
 
 /// Each crate must not depend on the other crates in its row, not even through a third one.
-const UNREACHABLE: [(&str, &str); 11] = [
+const UNREACHABLE: [(&str, &str); 12] = [
     // Computing needs no connection between processes.
-    ("config", "net"),
-    ("data", "net"),
+    ("config", "net proto"),
+    ("data", "net proto"),
     ("run", "net"),
     ("scoring", "net"),
     ("sampler", "net"),
@@ -62,10 +62,15 @@ const UNREACHABLE: [(&str, &str); 11] = [
     ("rollout-worker", "trainer learner coordinator"),
     ("learner", "rollout-worker coordinator"),
     ("coordinator", "rollout-worker learner"),
+    // Commands check a config without a cluster.
+    ("prepare", "net"),
 ];
 
-/// These get the gRPC messages through the config, but have no use for them themselves.
-const WITHOUT_PROTO: [&str; 2] = ["data", "sweep"];
+/// Only these run a coordinator. Code that another crate needs from it belongs in a library.
+const COORDINATOR_USERS: [&str; 2] = ["eval", "tina"];
+
+/// The coordinator only coordinates. If it outgrows this, move a job of its own into a crate.
+const MAX_COORDINATOR_LINES: usize = 12_000;
 
 /// The normal dependencies of each crate of the workspace, by their names without `tina-`.
 struct Workspace(BTreeMap<String, Vec<Value>>);
@@ -159,10 +164,43 @@ fn no_crate_depends_on_what_its_job_doesnt_need() {
         }
     }
 
-    for name in WITHOUT_PROTO {
-        let mut direct = workspace.0[name].iter().map(short_name);
-        assert!(!direct.any(|used| used == "proto"), "{name} uses proto");
+    let mut of_sweep = workspace.0["sweep"].iter().map(short_name);
+    assert!(!of_sweep.any(|used| used == "proto"), "sweep uses proto");
+}
+
+#[test]
+fn only_crates_that_run_a_coordinator_depend_on_it() {
+    let workspace = Workspace::read();
+    let mut users = Vec::new();
+    for (name, layer) in layers() {
+        if layer != Layer::DeveloperTool && workspace.reachable(name).contains("coordinator") {
+            users.push(name);
+        }
     }
+    assert_eq!(users, COORDINATOR_USERS);
+}
+
+fn rust_lines(folder: &Path) -> usize {
+    let mut lines = 0;
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            lines += rust_lines(&path);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            lines += fs::read_to_string(path).unwrap().lines().count();
+        }
+    }
+    lines
+}
+
+#[test]
+fn the_coordinator_stays_small() {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../coordinator");
+    let lines = rust_lines(Path::new(folder));
+    assert!(
+        (1..=MAX_COORDINATOR_LINES).contains(&lines),
+        "the coordinator has {lines} lines of Rust, with its tests"
+    );
 }
 
 /// A crate with `test = false` or `autotests = false` could otherwise lose its tests silently.

@@ -9,6 +9,7 @@ use std::{
 
 use serde_json::{Value, json};
 use tina_proto::v1::SamplingParams;
+use tina_run::sampling::sampling_params;
 use tina_sampler::{Engine, EngineOptions, Event, Request};
 
 use crate::{Result, side::BenchModel};
@@ -76,7 +77,7 @@ pub(crate) fn measure(model: &BenchModel, workload: &Prompts) -> Result<Value> {
     let prompts: Vec<String> = serde_json::from_slice(&fs::read(&workload.prompts)?)?;
     let params = SamplingParams {
         stop_token_ids: model.stop_token_ids.clone(),
-        ..model.config.sampling_params(&[])
+        ..sampling_params(&model.config, &[])
     };
     let mut requests = Vec::new();
     for (id, prompt) in (0_u64..).zip(&prompts) {

@@ -17,7 +17,7 @@ use tina_model::{ModelError, Tokenizer};
 use tina_proto::v1;
 use tina_results::{Completion, InvalidCompletion, RewardValue, outcome::is_correct};
 use tina_reward::RewardScore;
-use tina_run::folder::RunFolder;
+use tina_run::{folder::RunFolder, sampling::sampling_params};
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tokio::{
     sync::mpsc::{self, UnboundedSender},
@@ -83,7 +83,7 @@ impl Episodes {
 
         let format = ChatFormat {
             text: prepared.text.clone(),
-            sampling: config.sampling_params(&prepared.text.stop_token_ids),
+            sampling: sampling_params(config, &prepared.text.stop_token_ids),
             system: config.data.system_prompt.clone(),
             tools: Vec::new(),
             reasoning: config.reasoning_mode(),

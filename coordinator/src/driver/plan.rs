@@ -13,7 +13,7 @@ use tina_reply::ReplyStart;
 use tina_results::Comparison;
 use tina_results::statistics::mean;
 use tina_reward::RewardKind;
-use tina_run::{folder::RunFolder, journal::ResumeState};
+use tina_run::{folder::RunFolder, journal::ResumeState, sampling::sampling_params};
 use tina_scheduler::SchedulerPlan;
 use tina_scoring::NeedsCaller;
 
@@ -106,7 +106,7 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, PlanError>
     let vocabulary = text.config.vocab_size;
     let positions = text.config.max_positions;
 
-    let stops = config.sampling_params(&text.stop_token_ids).stop_token_ids;
+    let stops = sampling_params(config, &text.stop_token_ids).stop_token_ids;
     if let Some(id) = stops.iter().find(|&&id| id as usize >= vocabulary) {
         return Err(PlanError::UnknownStopToken {
             id: *id,

@@ -11,7 +11,10 @@ use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt};
 use tina_proto::v1;
 use tina_results::Group;
-use tina_run::journal::PromptRow;
+use tina_run::{
+    journal::PromptRow,
+    sampling::{eval_sampling_params, sampling_params},
+};
 use tina_scheduler::Assignment;
 
 /// The number of training steps or evaluations whose prompts are cached, not counting the future
@@ -49,8 +52,8 @@ impl Prompts {
         Self {
             data,
             eval_problems: config.eval_examples(),
-            train: config.sampling_params(model_stop_ids),
-            eval: config.eval_sampling_params(model_stop_ids),
+            train: sampling_params(config, model_stop_ids),
+            eval: eval_sampling_params(config, model_stop_ids),
             model_stop_ids: model_stop_ids.to_vec(),
             rounds: BTreeMap::new(),
             kept: KEPT + config.algorithm.max_staleness as usize,
@@ -64,7 +67,7 @@ impl Prompts {
 
     /// Returns the parameters with which a step of `config` is sampled.
     pub(super) fn params_of(&self, config: &RunConfig) -> v1::SamplingParams {
-        config.sampling_params(&self.model_stop_ids)
+        sampling_params(config, &self.model_stop_ids)
     }
 
     /// Returns the sampling parameters for a prompt, including its grammar for constrained

@@ -22,13 +22,14 @@
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
 //! - `programs`: the files of reward programs and environments. `stages`: which steps are SFT, and which RL.
-//! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
+//! - `conversions`: to the types of other crates. `grammar`: the constraint for constrained
 //!   decoding.
 
 mod aliases;
 mod changes;
 mod check;
 mod choices;
+mod conversions;
 mod derived;
 mod device_overrides;
 mod differences;
@@ -51,7 +52,6 @@ mod stages;
 mod tests;
 mod unset;
 mod warnings;
-mod wire;
 mod workload;
 
 use std::path::{Path, PathBuf};

@@ -646,7 +646,7 @@ fn only_one_sampling_constraint_is_allowed_and_it_is_validated_on_load() {
         // The serialized config must hold the file's content instead of its path, because workers
         // on other machines can't read the file.
         let sent = RunConfig::from_toml(&config.to_toml()).expect(set);
-        assert_eq!(sent.sampling_params(&[]).form, config.grammar());
+        assert_eq!(sent.grammar(), config.grammar());
     }
     assert_eq!(parse(SMALL, &[]).expect("valid").grammar(), "");
     for (sets, words) in [

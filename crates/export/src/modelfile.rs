@@ -8,6 +8,7 @@ use tina_chat::RunPrompt;
 use tina_config::RunConfig;
 use tina_data::ProgressCallback;
 use tina_model::{ChatMessage, ChatRole, ChatTemplate, TextModel};
+use tina_run::sampling::eval_sampling_params;
 
 // Placeholder messages. Rendering them with the chat template reveals the text that the template
 // puts around each message.
@@ -58,7 +59,7 @@ pub(crate) fn text(
     };
     let (template, system) = with_system(template, system.as_deref());
 
-    let params = config.eval_sampling_params(&model.stop_token_ids);
+    let params = eval_sampling_params(config, &model.stop_token_ids);
     let ends = params.stop_token_ids.iter();
     let ends = ends.filter_map(|id| model.tokenizer.decode(&[*id], false).ok());
     let stops: String = ends

@@ -18,6 +18,7 @@ use tina_run::{
         overlap::{EvaluatedPrompts, HELD_OUT},
     },
     provenance::{PROVENANCE_FILE, Provenance},
+    sampling::eval_sampling_params,
 };
 
 use crate::{
@@ -315,7 +316,7 @@ pub(crate) struct Written {
 }
 
 pub(crate) fn evaluation_sampling(config: &RunConfig, model_stop_ids: &[u32]) -> SamplingDefaults {
-    let params = config.eval_sampling_params(model_stop_ids);
+    let params = eval_sampling_params(config, model_stop_ids);
     SamplingDefaults {
         temperature: params.temperature,
         top_p: params.top_p,

@@ -12,7 +12,7 @@
 //! - [`fork`] starts a run from a step of another. [`settings_history`] knows the config of each step.
 //! - [`provenance`] records what an adapter was trained on, and [`RunIdentity`] tells a run from the
 //!   one that replaces it.
-//! - [`rollouts`] exports the completions that the steps sampled.
+//! - [`rollouts`] exports the completions that the steps sampled, and [`sampling`] has their parameters.
 //! - `upgrade` supplies what earlier releases didn't record.
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
 //! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
@@ -35,6 +35,7 @@ pub mod messages;
 pub mod open;
 pub mod provenance;
 pub mod rollouts;
+pub mod sampling;
 pub mod settings_history;
 pub mod status;
 mod stop_requests;

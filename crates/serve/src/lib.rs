@@ -55,6 +55,7 @@ use tina_model::ModelError;
 use tina_model::{Decoder, Distribution, TextModel};
 use tina_proto::v1::SamplingParams;
 use tina_reply::ReasoningMode;
+use tina_run::sampling::sampling_params;
 
 pub use chat::{ChatRequest, ChatResponse};
 pub use corrections::{Correction, CorrectionFormat};
@@ -152,7 +153,7 @@ impl ChatFormat {
             sampling: SamplingParams {
                 // Decoding is constrained only if the request specifies a grammar.
                 form: String::new(),
-                ..config.sampling_params(&text.stop_token_ids)
+                ..sampling_params(config, &text.stop_token_ids)
             },
             text,
             system: config.data.system_prompt.clone(),

@@ -1,8 +1,7 @@
-//! Converts config sections into gRPC messages and into the types of other crates.
+//! Converts config sections into the types of other crates.
 
 use tina_config_schema::toml;
 use tina_model_files::LoraConfig;
-use tina_proto::v1;
 
 use super::{ConfigError, LoraSection, RunConfig};
 
@@ -33,35 +32,6 @@ impl RunConfig {
             lora.alpha,
             toml::Value::from(modules.collect::<Vec<_>>()),
         ))
-    }
-
-    /// The sampling parameters for training. `model_stop_ids` are the model's own stop tokens.
-    pub fn sampling_params(&self, model_stop_ids: &[u32]) -> v1::SamplingParams {
-        let sampling = &self.sampling;
-        let mut stop_token_ids = model_stop_ids.to_vec();
-        stop_token_ids.extend(&sampling.stop_token_ids);
-        stop_token_ids.sort_unstable();
-        stop_token_ids.dedup();
-        v1::SamplingParams {
-            temperature: sampling.temperature as f32,
-            top_p: sampling.top_p as f32,
-            top_k: sampling.top_k,
-            min_p: sampling.min_p as f32,
-            max_tokens: self.max_tokens(),
-            stop_token_ids,
-            stop: sampling.stop.clone(),
-            form: self.grammar(),
-        }
-    }
-
-    /// The sampling parameters for evaluation, which differ in temperature, top-p and token limit.
-    pub fn eval_sampling_params(&self, model_stop_ids: &[u32]) -> v1::SamplingParams {
-        v1::SamplingParams {
-            temperature: self.eval.temperature as f32,
-            top_p: self.eval.top_p.unwrap_or(self.sampling.top_p) as f32,
-            max_tokens: self.eval_max_tokens(),
-            ..self.sampling_params(model_stop_ids)
-        }
     }
 
     /// The number of examples in an evaluation.
