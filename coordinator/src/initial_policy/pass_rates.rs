@@ -4,7 +4,7 @@
 use std::{collections::HashMap, net::SocketAddr, sync::OnceLock};
 
 use tina_base::host::is_loopback_ip;
-use tina_config::ExampleSource;
+use tina_config::TrainingStage;
 use tina_data::Dataset;
 use tina_prepare::initial_policy::{
     InitialAdapter, InitialPolicy, PASS_RATE_SAMPLES, PassRates, add_results, best_completions,
@@ -67,7 +67,7 @@ pub(crate) async fn measure(
             note(format!("measured in {seconds:.0} s"));
         }
         add_results(&part, &journal, &mut tallies)?;
-        if run.sft.steps > 0 && run.sft.from == ExampleSource::Own {
+        if run.stage(1) == TrainingStage::RejectionSampling {
             answers.extend(best_completions(&journal)?);
         }
     }

@@ -102,7 +102,7 @@ fn check_sft(config: &RunConfig, reader: &mut ConfigReader) {
         let message = "must not be more than run.steps, which includes the SFT steps";
         reader.error_at("sft.steps", message);
     }
-    if sft.steps > 0 && sft.from != ExampleSource::Own && config.has_environment() {
+    if config.has_sft() && sft.from != ExampleSource::Own && config.has_environment() {
         let message =
             "must be \"own\" with an [environment]: its episodes have no reference answers";
         reader.error_at("sft.from", message);

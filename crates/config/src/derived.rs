@@ -52,7 +52,7 @@ impl RunConfig {
     /// A run with only SFT steps gets the lower rate too, because `--resume` may add RL steps to
     /// it, and keeps its rates.
     fn fill_learning_rates(&mut self, derived: Derived) -> Vec<String> {
-        let has_sft = self.sft.steps > 0;
+        let has_sft = self.has_sft();
         let is_rate_of_sft = has_sft && self.sft.shared_schedule;
         let lr = if self.is_trained_before_rl() && !is_rate_of_sft {
             derived.trained_adapter_lr

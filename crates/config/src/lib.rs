@@ -416,7 +416,7 @@ impl RunConfig {
 
     /// Whether the first RL step, if there is one, updates an adapter that is already trained.
     fn is_trained_before_rl(&self) -> bool {
-        self.lora.init_from.is_some() || self.sft.steps > 0
+        self.lora.init_from.is_some() || self.has_sft()
     }
 
     /// Whether a teacher or the user's advantage function can give a gradient to a group whose rewards
@@ -482,12 +482,6 @@ impl RunConfig {
         } else {
             0
         }
-    }
-
-    /// Returns the last SFT step, if RL steps follow it.
-    pub fn end_of_sft(&self) -> Option<u64> {
-        let steps = self.sft.steps;
-        (1..self.run.steps).contains(&steps).then_some(steps)
     }
 
     /// Whether any reward scores tool calls.

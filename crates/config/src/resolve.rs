@@ -329,7 +329,7 @@ fn keep_only_reward(config: &mut RunConfig, owner: &Settings) {
 
 /// If all SFT steps are inherited, an `sft.lr` that followed the fork's `learner.lr` would misstate them.
 fn keep_past_sft_rate(config: &mut RunConfig, parent: &Settings, step: u64) {
-    let is_past = (1..=step).contains(&config.sft.steps) && !config.sft.shared_schedule;
+    let is_past = config.stage_schedule().has_finished_sft(step) && !config.sft.shared_schedule;
     if is_past && config.learner.lr.is_some() && !parent.choices.contains("sft.lr") {
         config.sft.lr = config.sft.lr.or(parent.config.sft.lr);
     }

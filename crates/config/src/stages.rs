@@ -73,6 +73,25 @@ impl StageSchedule {
         self.stage(step).is_supervised() && self.targets != SftTargets::SampledCompletions
     }
 
+    /// Whether the run has any SFT steps, also by rejection sampling.
+    pub fn has_sft(self) -> bool {
+        self.sft_steps > 0
+    }
+
+    /// Whether the run has SFT steps, and all of them went into a policy version.
+    pub fn has_finished_sft(self, version: u64) -> bool {
+        self.has_sft() && self.stage_after(version).is_rl()
+    }
+
+    /// Returns the number of steps for which [`Self::is_offline`] holds. They are the first ones.
+    pub fn offline_steps(self) -> u64 {
+        if self.is_offline(self.sft_steps) {
+            self.sft_steps
+        } else {
+            0
+        }
+    }
+
     /// Returns the policy version that the first RL step starts from.
     pub fn rl_start_version(self) -> u64 {
         self.sft_steps
@@ -94,6 +113,17 @@ impl RunConfig {
 
     pub fn stage(&self, step: u64) -> TrainingStage {
         self.stage_schedule().stage(step)
+    }
+
+    pub fn has_sft(&self) -> bool {
+        self.stage_schedule().has_sft()
+    }
+
+    /// Returns the last SFT step, if RL steps follow it.
+    pub fn end_of_sft(&self) -> Option<u64> {
+        let schedule = self.stage_schedule();
+        let has_both = schedule.has_sft() && schedule.stage(self.run.steps).is_rl();
+        has_both.then_some(schedule.rl_start_version())
     }
 }
 
@@ -135,6 +165,18 @@ mod tests {
                 [2, 3].map(|step| schedule.is_offline(step)),
                 [is_offline, false]
             );
+            assert_eq!(schedule.offline_steps(), if is_offline { 2 } else { 0 });
+            assert_eq!(
+                [1, 2].map(|version| schedule.has_finished_sft(version)),
+                [false, true]
+            );
         }
+    }
+
+    #[test]
+    fn a_run_without_sft_steps_never_finishes_sft() {
+        let schedule = StageSchedule::default();
+        assert!(!schedule.has_sft() && !schedule.has_finished_sft(3));
+        assert_eq!(schedule.offline_steps(), 0);
     }
 }

@@ -123,11 +123,11 @@ impl ModelCard<'_> {
     }
 
     fn method(&self) -> Method {
-        let sft_steps = self.config.sft.steps;
         let step = self.step.filter(|step| *step > 0);
-        if sft_steps == 0 {
+        let step = step.unwrap_or(self.config.run.steps);
+        if !self.config.has_sft() {
             Method::Grpo
-        } else if (1..=sft_steps).contains(&step.unwrap_or(self.config.run.steps)) {
+        } else if step > 0 && self.config.stage(step).is_supervised() {
             Method::Sft
         } else {
             Method::SftThenGrpo
@@ -250,11 +250,7 @@ impl ModelCard<'_> {
     fn rows(&self, caveats: &[String]) -> Result<Vec<Row>, ExportError> {
         let config = self.config;
         let sources = config.data.sources.iter().map(|source| &source.source);
-        let sft = config
-            .sft
-            .source
-            .iter()
-            .take(usize::from(config.sft.steps > 0));
+        let sft = config.sft.source.iter().take(usize::from(config.has_sft()));
         let sources = sft.chain(&config.data.source).chain(sources);
         let sources: Vec<String> = sources.map(|source| without_directory(source)).collect();
         let rewards = config.reward.iter();

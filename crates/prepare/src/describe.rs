@@ -26,7 +26,7 @@ pub fn describe_data(
             suite.name
         ));
     }
-    if config.sft.source.is_some() && config.sft.steps == 0 {
+    if config.sft.source.is_some() && !config.has_sft() {
         note("sft.source isn't used, because sft.steps is 0".to_owned());
     }
 

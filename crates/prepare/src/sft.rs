@@ -12,16 +12,15 @@ pub fn sft_examples(
     measured: &PassRates,
     note: impl Fn(String),
 ) -> Result<SftSchedule, PrepareError> {
-    let last_step = inputs.config.sft.steps;
+    let schedule = inputs.config.stage_schedule();
     let mut config = inputs.config.clone();
     // A fork that has inherited all SFT steps can at most replay them, and only on the same dataset.
-    if (1..=earlier.inherited_steps).contains(&last_step)
-        && let Some(inherited) = earlier.settings.stage_of(last_step)
+    if schedule.has_finished_sft(earlier.inherited_steps)
+        && let Some(inherited) = earlier.settings.stage_of(schedule.sft_steps)
     {
         if inherited.digests.dataset != current.digests.dataset {
-            let steps = (1..=last_step).filter(|step| config.is_offline_sft_step(*step));
             return Ok(SftSchedule {
-                steps: vec![Vec::new(); steps.count()],
+                steps: vec![Vec::new(); schedule.offline_steps() as usize],
                 ..SftSchedule::default()
             });
         }

@@ -176,7 +176,7 @@ impl Dataset {
             self.mixture_history.push(position, mixture);
             position = self
                 .batch_sizes
-                .position_after(self.sft.steps, steps.last_step);
+                .position_after(self.sft.schedule.sft_steps, steps.last_step);
         }
         self.mixture_history.push(position, current.clone());
     }
@@ -184,7 +184,7 @@ impl Dataset {
     /// Returns how many more prompts of `[data]` a fork's inherited steps have used than they would
     /// have with its own batch size.
     pub fn surplus_prompts(&self) -> i64 {
-        self.batch_sizes.surplus(self.sft.steps)
+        self.batch_sizes.surplus(self.sft.schedule.sft_steps)
     }
 
     /// Creates an evaluation-only dataset from these prompts.
@@ -256,8 +256,11 @@ impl Dataset {
         if let Some(batch) = self.batches.get(step as usize - 1) {
             return batch.iter().map(|at| self.prompts.get(*at)).collect();
         }
-        if step > self.sft.steps {
-            return self.train_batch(self.batch_sizes.positions(self.sft.steps, step));
+        if self.sft.schedule.stage(step).is_rl() {
+            return self.train_batch(
+                self.batch_sizes
+                    .positions(self.sft.schedule.sft_steps, step),
+            );
         }
         let numbers = self.sft.batch(self.batch_sizes.positions(0, step));
         numbers.into_iter().map(|at| self.prompts.get(at)).collect()
@@ -454,7 +457,7 @@ impl Dataset {
     pub fn digest(&self) -> String {
         let mut hash = Sha256::default();
         let mut bytes = b"tina problems ".to_vec();
-        let sft = (self.sft.steps > 0).then_some(&self.sft.prompts);
+        let sft = self.sft.schedule.has_sft().then_some(&self.sft.prompts);
         for part in self.train.iter().chain([&self.held_out]).chain(sft) {
             bytes.extend((part.len() as u64).to_le_bytes());
             for number in part {

@@ -53,11 +53,7 @@ pub fn sft_schedule(
 ) -> Result<SftSchedule, DataError> {
     let writer = TargetWriter::new(config, model);
     let mut schedule = SftSchedule::default();
-    for step in 1..=config.sft.steps {
-        if !config.is_offline_sft_step(step) {
-            break;
-        }
-
+    for step in 1..=config.stage_schedule().offline_steps() {
         let mut examples = Vec::new();
         for prompt in data.prompts_of_step(step) {
             if let Some(example) = own.get(&prompt.tokens) {

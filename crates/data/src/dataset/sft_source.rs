@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, ops::Range};
 
-use tina_config::RunConfig;
+use tina_config::{RunConfig, StageSchedule};
 
 use super::epochs::Epochs;
 use crate::{DataError, prompts::prepared::SourcePrompts};
@@ -11,7 +11,7 @@ use crate::{DataError, prompts::prepared::SourcePrompts};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SftPrompts {
     /// The number of steps at the start of the run that train on these prompts.
-    pub(crate) steps: u64,
+    pub(crate) schedule: StageSchedule,
     /// Indices into the dataset's packed prompts.
     pub(crate) prompts: Vec<u32>,
     shuffle_seed: Option<u64>,
@@ -42,7 +42,7 @@ impl SftPrompts {
             )));
         }
         Ok(Self {
-            steps: config.sft.steps,
+            schedule: config.stage_schedule(),
             prompts,
             shuffle_seed: config.data.shuffle.then_some(config.run.seed),
         })

@@ -185,7 +185,7 @@ fn reasoning_warning(
             .map(|index| reward_warning(index, "the chat template turns thinking off"));
     }
     // Earlier training may teach the model any format.
-    if config.sft.steps > 0 || config.lora.init_from.is_some() {
+    if config.has_sft() || config.lora.init_from.is_some() {
         return None;
     }
 

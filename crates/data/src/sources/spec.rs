@@ -78,9 +78,12 @@ impl SourceSpec {
         options: &'static ReaderOptions,
     ) -> Result<Option<Self>, DataError> {
         let sft = &config.sft;
-        let (Some(source), 1..) = (&sft.source, sft.steps) else {
+        let Some(source) = &sft.source else {
             return Ok(None);
         };
+        if !config.has_sft() {
+            return Ok(None);
+        }
         let own = SourceSection {
             question_field: sft.question_field.clone(),
             answer_field: sft.answer_field.clone(),

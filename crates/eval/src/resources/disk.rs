@@ -112,7 +112,7 @@ fn kept_adapters(config: &RunConfig, steps: u64) -> u64 {
 fn kept_checkpoints(config: &RunConfig, steps: u64) -> u64 {
     let written = steps.div_ceil(config.learner.checkpoint_every.unwrap_or(1));
     // An old checkpoint is deleted only after its successor is written.
-    let kept = u64::from(config.learner.keep_checkpoints) + 1 + u64::from(config.sft.steps > 0);
+    let kept = u64::from(config.learner.keep_checkpoints) + 1 + u64::from(config.has_sft());
     written.min(kept) + u64::from(config.lora.init_from.is_some())
 }
 
@@ -131,11 +131,7 @@ fn training_bytes(config: &RunConfig, steps: u64, lengths: AssumedLengths) -> f6
     // Groups that dynamic sampling has replaced stay in the journal.
     let attempts = 1.0 + f64::from(algorithm.max_resamples);
 
-    let sft_steps = if config.is_offline_sft_step(1) {
-        config.sft.steps.min(steps)
-    } else {
-        0
-    };
+    let sft_steps = config.stage_schedule().offline_steps().min(steps);
     let per_prompt =
         sft_steps as f64 * prompt_bytes(lengths) + (steps - sft_steps) as f64 * attempts * group;
     f64::from(algorithm.prompts_per_step) * per_prompt + steps as f64 * STEP_BYTES

@@ -203,7 +203,7 @@ fn low_accuracy_text(found: &TrialMetrics) -> String {
 
 /// Advises on a model with low accuracy whose dataset has reference answers suitable for SFT.
 fn advise_on_sft(config: &RunConfig, found: &TrialMetrics) -> Advice {
-    if config.sft.steps > 0 {
+    if config.has_sft() {
         return Advice::fine(
             "the run starts with SFT on the reference answers (sft.steps), which teaches the \
              answer format",

@@ -1,5 +1,6 @@
 //! Notices that the model gives the same few answers to all prompts.
 
+use tina_config::RunConfig;
 use tina_proto::v1::{CommonAnswer, StepRecord};
 
 use crate::{
@@ -38,7 +39,11 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
 
 /// Whether the policy had as few answers before its first RL update.
 fn is_initial(history: &History<'_>) -> bool {
-    let first_step = history.config.map_or(0, |config| config.sft.steps) + 1;
+    let schedule = history
+        .config
+        .map(RunConfig::stage_schedule)
+        .unwrap_or_default();
+    let first_step = schedule.rl_start_version() + 1;
     let first = history.steps.iter().find(|step| step.step == first_step);
     let [first, newest] = [first, history.steps.last()].map(|step| step?.common_answer.as_ref());
     first.zip(newest).is_some_and(|(first, newest)| {
@@ -51,7 +56,7 @@ fn remedy(history: &History<'_>) -> String {
     match history.rescue {
         Some(rescue)
             if has_labels
-                && rescue.config.sft.steps == 0
+                && !rescue.config.has_sft()
                 && rescue.config.eval_verifier().is_some() =>
         {
             let mut setting = format!("sft.steps={}", rescue.config.suggested_sft_steps());

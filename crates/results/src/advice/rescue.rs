@@ -81,7 +81,8 @@ impl Rescue<'_> {
     /// Returns the earliest step worth going back to: the start of RL, or of the present settings.
     pub(crate) fn start(&self) -> u64 {
         let first = self.steps.first().map_or(0, |record| record.step);
-        self.config.sft.steps.max(first.saturating_sub(1))
+        let rl_start = self.config.stage_schedule().rl_start_version();
+        rl_start.max(first.saturating_sub(1))
     }
 
     /// Prefers the best evaluation during RL, then the policy before the reward fell, and otherwise

@@ -100,7 +100,8 @@ fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, St
     }
     // Each group appears twice, so that there are enough micro-batches for three ranks.
     batch.groups.extend_from_within(..);
-    if run.version.step < run.model.settings.train.stages.sft_steps {
+    let stages = run.model.settings.train.stages;
+    if stages.stage_after(run.version.step).is_supervised() {
         batch.held_out = batch.groups.clone();
     }
 
