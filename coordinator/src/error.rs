@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use tina_config::RunLimit;
 use tina_data::DataError;
 use tina_environment::EnvironmentError;
 use tina_prepare::{DeviceError, PrepareError, TeacherError, UnusableAdapter};
@@ -32,7 +33,7 @@ pub enum CoordinatorError {
         "{key} was reached while data.pass_rate was measured. The completions so far are kept; raise \
          the limit and repeat the command"
     )]
-    LimitDuringPassRates { key: &'static str },
+    LimitDuringPassRates { key: RunLimit },
     #[error(transparent)]
     Prepare(#[from] PrepareError),
     #[error(transparent)]

@@ -6,7 +6,7 @@ mod summary;
 use std::path::PathBuf;
 
 use tina_base::{Role, device::DeviceName};
-use tina_config::{RunConfig, Settings, overrides_with_device};
+use tina_config::{RunConfig, RunLimit, Settings, overrides_with_device};
 use tina_coordinator::{CoordinatorError, CoordinatorOptions};
 use tina_prepare::{StartFrom, StartOptions, locate_config, resolve_settings};
 use tina_results::words;
@@ -220,7 +220,7 @@ fn how_to_resume(config: &RunConfig, before_command: &str) -> String {
 }
 
 /// Returns the key of the limit of time or cost that the stored run has reached.
-fn reached_limit(config: &RunConfig) -> Option<&'static str> {
+fn reached_limit(config: &RunConfig) -> Option<RunLimit> {
     let journal = JournalReader::open(&config.run_dir().join(JOURNAL_FILE)).ok()??;
     let counters = journal.counters().ok()?;
     let (seconds, key) = counters.time_limit(config)?;

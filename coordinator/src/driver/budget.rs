@@ -3,7 +3,7 @@
 //! After each step, the run is shortened so that its steps and evaluations end in time. That rests on
 //! estimates, and a run may not reach another step at all, so the limit is also a deadline.
 
-use tina_config::RunConfig;
+use tina_config::{RunConfig, RunLimit};
 use tina_proto::v1;
 
 /// Work that is under way at the limit gets this long, so that a nearly complete step or evaluation
@@ -18,7 +18,7 @@ const RECENT_EVALS: usize = 3;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Budget {
     /// The config key that imposes the limit.
-    pub(super) key: &'static str,
+    pub(super) key: RunLimit,
     /// This is negative after the limit.
     pub(super) seconds_left: f64,
     pub(super) step_seconds: f64,
@@ -94,7 +94,7 @@ mod tests {
 
     fn budget(seconds_left: f64, eval_every: u64) -> Budget {
         Budget {
-            key: "run.max_hours",
+            key: RunLimit::Time,
             seconds_left,
             step_seconds: 10.0,
             eval_seconds: 25.0,

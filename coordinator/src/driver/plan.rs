@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tina_base::digest::sha256;
-use tina_config::{MAX_STOPS, RunConfig};
+use tina_config::{MAX_STOPS, RunConfig, RunLimit};
 use tina_data::Prompt;
 use tina_grammar::ReasoningBlock;
 use tina_model::{ADAPTER_WEIGHTS, LoraConfig, ModelConfig, shared_prefix_len};
@@ -76,7 +76,7 @@ pub enum PlanError {
          continue"
     )]
     LimitReached {
-        key: &'static str,
+        key: RunLimit,
         step: u64,
         hours: f64,
     },

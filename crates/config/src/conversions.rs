@@ -39,22 +39,6 @@ impl RunConfig {
         self.eval.problems.unwrap_or(self.data.held_out)
     }
 
-    /// Returns the run's time limit in seconds, summed over restarts, and the config key that
-    /// imposes the limit. `judges` is the cost of LLM judges in USD per hour, which counts towards
-    /// the budget.
-    pub fn time_limit(&self, judges: f64) -> Option<(f64, &'static str)> {
-        let hours = self.run.max_hours.map(|hours| (hours, "run.max_hours"));
-        let paid = self
-            .cost
-            .budget_usd
-            .map(|usd| (usd / (self.cost.usd_per_hour + judges), "cost.budget_usd"));
-        let sooner = hours
-            .into_iter()
-            .chain(paid)
-            .min_by(|a, b| a.0.total_cmp(&b.0))?;
-        Some((3600.0 * sooner.0, sooner.1))
-    }
-
     /// Returns the largest completion token limit that the run uses.
     pub fn max_completion_tokens(&self) -> u32 {
         self.max_tokens().max(self.eval_max_tokens())

@@ -16,6 +16,7 @@
 //!   forked run has changed.
 //! - `resolve`: takes the steps above for any start, and adds what a resumed run or a fork inherits.
 //!   `choices`: who chose each setting.
+//! - `limit`: the limits of time and cost.
 //! - `unset`: keys that `{ unset = true }` returns to their defaults.
 //! - `warnings`: settings that are valid, but have no useful effect.
 //! - `aliases`: the older names of sections and keys. `run_reference`: the syntax `RUN@ADAPTER`.
@@ -37,6 +38,7 @@ mod escapes;
 mod files;
 mod foreign;
 mod grammar;
+mod limit;
 mod migration;
 mod paths;
 mod placement;
@@ -63,6 +65,7 @@ pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use device_overrides::overrides_with_device;
 pub use differences::differing_settings;
 use files::ConfigFiles;
+pub use limit::RunLimit;
 pub use migration::migrate_stored;
 pub use programs::MissingProgramOrKey;
 pub use reference::{SetKey, without_paths};

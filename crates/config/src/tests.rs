@@ -3,7 +3,7 @@ use std::path::Path;
 use tina_base::Role;
 use tina_reward::{Reward, RewardKind};
 
-use super::{ConfigError, Derived, RunConfig};
+use super::{ConfigError, Derived, RunConfig, RunLimit};
 
 const SMALL: &str = r#"
 [run]
@@ -383,10 +383,10 @@ fn the_sooner_of_hours_and_budget_ends_a_run() {
         let sets = [&paid[..], &[hours]].concat();
         parse(SMALL, &sets).unwrap().time_limit(0.0)
     };
-    assert_eq!(limit("run.max_hours=3"), Some((7200.0, "cost.budget_usd")));
-    assert_eq!(limit("run.max_hours=1"), Some((3600.0, "run.max_hours")));
+    assert_eq!(limit("run.max_hours=3"), Some((7200.0, RunLimit::Cost)));
+    assert_eq!(limit("run.max_hours=1"), Some((3600.0, RunLimit::Time)));
     let with_judge = parse(SMALL, &paid).unwrap().time_limit(9.0);
-    assert_eq!(with_judge, Some((1800.0, "cost.budget_usd")));
+    assert_eq!(with_judge, Some((1800.0, RunLimit::Cost)));
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use tina_base::RoundId;
-use tina_config::{Artifact, Mutability, RunConfig, SettingChange, TrainingStage};
+use tina_config::{Artifact, Mutability, RunConfig, RunLimit, SettingChange, TrainingStage};
 use tina_data::PromptFrame;
 use tina_run::{
     folder::{ADAPTERS, JOURNAL_FILE},
@@ -58,7 +58,7 @@ pub enum ForkRefusal {
     )]
     TooFewSteps { steps: u64, inherited: u64 },
     #[error("the inherited steps took {hours:.2} hours, which count towards {key}; set it higher")]
-    TimeLimit { hours: f64, key: &'static str },
+    TimeLimit { hours: f64, key: RunLimit },
     #[error(
         "data.pass_rate must be measured with the adapter of step {step}, which that run hasn't kept. \
          Fork from a step with a checkpoint ({checkpoints:?}), or first fork without changes and with \

@@ -9,6 +9,7 @@
 //!   examples, and [`repeats`] merges the rows that repeat a question.
 //! - [`summary`] finds the best step and decides on early stopping. [`task_metrics`] formats the
 //!   metrics of the run's task, and [`suites`] the results of `eval.suites`.
+//! - [`end`] has the reason why a run ended.
 //! - [`words`] formats durations, counts, prices and intervals.
 //! - [`advice`] diagnoses problems, and [`forecast`] compares layouts of devices.
 
@@ -16,6 +17,7 @@ pub mod advice;
 pub mod answers;
 mod comparison;
 mod completion;
+pub mod end;
 pub mod forecast;
 pub mod measure;
 pub mod outcome;

@@ -23,7 +23,6 @@ pub mod adapters;
 pub mod atomic;
 pub mod attempt;
 pub mod corrections;
-mod end;
 pub mod folder;
 pub mod fork;
 mod identity;
@@ -42,6 +41,6 @@ mod stop_requests;
 mod upgrade;
 pub mod usage_example;
 
-pub use end::{EndReason, RunLifecycle, StopCause};
 pub use identity::RunIdentity;
 pub use stop_requests::StopRequests;
+pub use tina_results::end::{EndReason, RunLifecycle, StopCause};

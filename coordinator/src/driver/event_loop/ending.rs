@@ -69,7 +69,7 @@ impl EventLoop {
         let last = budget.last_step(self.scheduler.steps_done(), self.scheduler.steps_begun());
         let is_shortened = last.is_some_and(|last| self.scheduler.end_after(last));
         if is_shortened && self.causes.shortened.is_none() {
-            self.causes.shortened = Some(EndReason::from_limit_key(budget.key));
+            self.causes.shortened = Some(EndReason::from(budget.key));
             self.reporter.warn(format!(
                 "{} is nearly reached, so the run begins no further step; to continue, \
                  raise the limit and use `--resume`",
@@ -103,9 +103,7 @@ impl EventLoop {
             "{} was reached {when}, so the run ends; to continue, raise the limit and use `--resume`",
             budget.key
         ));
-        self.causes
-            .stop
-            .get_or_insert(EndReason::from_limit_key(budget.key));
+        self.causes.stop.get_or_insert(EndReason::from(budget.key));
         self.handle(Event::Halt);
     }
 

@@ -43,7 +43,7 @@ use tina_base::{
     GroupId, Version,
     threads::{self, BlockingWorker},
 };
-use tina_config::RunConfig;
+use tina_config::{RunConfig, RunLimit};
 use tina_proto::v1;
 pub use tina_proto::v1::EvalRecord;
 use tina_results::{Completion, RestoredState};
@@ -109,7 +109,7 @@ impl Counters {
     /// Returns the run's total time limit in seconds, and the config key that imposes it. To
     /// convert a cost budget to time, the hourly cost of LLM judges is assumed to stay at its
     /// average so far.
-    pub fn time_limit(&self, config: &RunConfig) -> Option<(f64, &'static str)> {
+    pub fn time_limit(&self, config: &RunConfig) -> Option<(f64, RunLimit)> {
         let hours = self.elapsed_seconds.max(1.0) / 3600.0;
         config.time_limit(self.judge_usd / hours)
     }

@@ -4,8 +4,10 @@
 use std::{fmt, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
+use tina_config::RunLimit;
 use tina_proto::v1;
-use tina_results::summary::EARLY_STOPPING_MESSAGE;
+
+use crate::summary::EARLY_STOPPING_MESSAGE;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -85,15 +87,6 @@ pub enum EndReason {
 }
 
 impl EndReason {
-    /// Returns the reason for a key of [`crate::journal::Counters::time_limit`].
-    pub fn from_limit_key(key: &str) -> Self {
-        if key == "cost.budget_usd" {
-            Self::CostLimit
-        } else {
-            Self::TimeLimit
-        }
-    }
-
     pub fn state(&self) -> RunLifecycle {
         match self {
             Self::Finished | Self::Patience | Self::Solved => RunLifecycle::Finished,
@@ -185,6 +178,15 @@ impl EndReason {
         match self {
             Self::NoSignal(error) | Self::Failed(error) => Some(error),
             _ => None,
+        }
+    }
+}
+
+impl From<RunLimit> for EndReason {
+    fn from(limit: RunLimit) -> Self {
+        match limit {
+            RunLimit::Time => Self::TimeLimit,
+            RunLimit::Cost => Self::CostLimit,
         }
     }
 }
