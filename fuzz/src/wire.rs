@@ -84,6 +84,7 @@ impl SchedulerHarness {
             learner_gpus: vec![tina_model::DeviceName::Cuda(0)],
             stages: tina_config::StageSchedule::default(),
             steps: 3,
+            last_step_reason: tina_results::end::EndReason::Finished,
             groups_per_step: 2,
             samples_per_group: 2,
             eval_examples: 1,

@@ -6,7 +6,7 @@
 //! 3. It starts scoring (`scoring`), and reports the run's status.
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
-//! operator, and knows why the run ends. `replay` sends recorded steps to the learner again.
+//! operator and of the stop policy, and ends the run. `replay` sends recorded steps to the learner again.
 //! `advantages` calls the user's advantage function.
 //! `setup` starts the components of a training run or an evaluation. `evaluation` records its results.
 //!
@@ -33,11 +33,10 @@ use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_results::{Completion, Group};
 use tina_run::{
-    EndReason, adapters::AdapterChange, folder::RunFolder, journal::JournalWrite,
-    settings_history::SettingsHistory,
+    EndReason, adapters::AdapterChange, journal::JournalWrite, settings_history::SettingsHistory,
 };
 use tina_run_store::StoreUploader;
-use tina_scheduler::{Event, Scheduler, StreamId};
+use tina_scheduler::{Event, Scheduler, StopPolicy, StreamId};
 use tina_scoring::{
     Controls, Scorer,
     advantage::AdvantageFunction,
@@ -52,10 +51,8 @@ use tokio::{
     time::Instant,
 };
 
-use self::ending::EndCauses;
 pub(super) use self::setup::Channels;
 use super::{
-    RunEvent, RunSummary,
     caller::{Caller, CallerCommand, FinishedRollout},
     episodes::Episodes,
     plan,
@@ -66,7 +63,7 @@ use super::{
     round_tasks::RoundTasks,
 };
 use crate::{
-    CoordinatorError, Interruption, StopRequests,
+    StopRequests,
     services::{Inbound, Shared},
     supervise::ProcessExit,
 };
@@ -107,18 +104,12 @@ pub(super) enum TaskResult {
     Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 
-#[derive(Debug)]
-pub(super) enum RunEnd {
-    Finished { stopped_early: bool },
-    Failed(String),
-    Interrupted,
-}
-
 /// The scheduler and the state needed to execute its commands.
 pub(super) struct EventLoop {
     config: Arc<RunConfig>,
     settings: SettingsHistory,
     scheduler: Scheduler,
+    stop_policy: StopPolicy,
     /// Events that resulted from executing commands and still have to be passed to the scheduler.
     pending: VecDeque<Event>,
     roles: Roles,
@@ -156,8 +147,8 @@ pub(super) struct EventLoop {
     tasks: RoundTasks,
     /// Background tasks send their results here.
     results: UnboundedSender<TaskResult>,
-    causes: EndCauses,
-    outcome: Option<RunEnd>,
+    /// Whether the run has ended without waiting for its step, or for its processes to save their state.
+    is_interrupted: bool,
 }
 
 impl EventLoop {
@@ -167,19 +158,20 @@ impl EventLoop {
         results: &mut UnboundedReceiver<TaskResult>,
         mut exits: UnboundedReceiver<ProcessExit>,
         mut shutdown: watch::Receiver<StopRequests>,
-    ) -> RunEnd {
+    ) -> EndReason {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut watched = true;
 
         // The loop still has to see a request to stop, so this gets a copy of the receiver.
         self.prepare_scoring(shutdown.clone()).await;
-        if self.has_stopped_improving() {
-            self.scheduler.end_here();
-        }
-        self.end_if_solved();
+        self.consult_stop_policy(StopPolicy::at_start);
 
-        while self.outcome.is_none() {
+        loop {
+            if let Some(reason) = self.scheduler.end_reason() {
+                return reason.clone();
+            }
+
             // The polling order is fixed to keep runs reproducible. Rare events come first so that
             // they can't be starved.
             tokio::select! {
@@ -190,7 +182,7 @@ impl EventLoop {
                     if requests.is_immediate() {
                         self.interrupt(requests.first_cause());
                     } else if requests.any() {
-                        self.stop(EndReason::Stopped(requests.first_cause()));
+                        self.handle(Event::Stop(requests.first_cause()));
                     }
                 }
                 Some(exit) = exits.recv() => match exit {
@@ -216,13 +208,11 @@ impl EventLoop {
             self.timed(|this| {
                 this.score();
                 // The last report waits for the reason why the run has ended.
-                if this.outcome.is_none() {
+                if this.scheduler.end_reason().is_none() {
                     this.reporter.report(&this.scheduler);
                 }
             });
         }
-
-        self.outcome.take().unwrap_or(RunEnd::Interrupted)
     }
 
     /// Runs `work` and adds its duration to the coordinator's busy time.
@@ -329,12 +319,6 @@ impl EventLoop {
         self.handle_pending();
     }
 
-    fn fail(&mut self, reason: String) {
-        for command in self.scheduler.give_up(reason) {
-            self.execute(command);
-        }
-    }
-
     fn handle(&mut self, event: Event) {
         self.pending.push_back(event);
         self.handle_pending();
@@ -387,75 +371,6 @@ impl EventLoop {
                 self.fail(error.to_string());
                 false
             }
-        }
-    }
-
-    /// Flushes everything to disk, stops the workers and the learner, and builds the summary.
-    pub(super) async fn end(
-        mut self,
-        mut outcome: RunEnd,
-        folder: &RunFolder,
-        results: &mut UnboundedReceiver<TaskResult>,
-    ) -> Result<RunSummary, CoordinatorError> {
-        // The shutdown may wait for checkpoints and uploads, during which a judge would still be paid.
-        self.cancel_rounds_from(RoundId::eval(0));
-
-        let reason = self.end_reason(&outcome);
-        self.reporter.report_end(reason.clone(), &self.scheduler);
-        let is_interrupted = matches!(outcome, RunEnd::Interrupted);
-        if is_interrupted {
-            // Don't wait for the workers and the learner. A resumed run restarts them.
-            self.stop_roles(&outcome);
-        }
-
-        let counters = self.reporter.counters(&self.scheduler);
-        self.shared.journal.write(JournalWrite::Counters(counters));
-        let flushed = self.shared.journal.flush().await;
-        self.policies.close().await;
-        let failure = first_failure(results);
-        if let (Some(why), RunEnd::Finished { .. }) = (failure, &outcome) {
-            outcome = RunEnd::Failed(why);
-        }
-
-        // A limit that cuts the run off ends it as it would have after a step.
-        if let RunEnd::Finished { stopped_early } = &mut outcome {
-            *stopped_early = matches!(reason, EndReason::Stopped(_));
-        }
-
-        // Stop the workers and the learner only once everything is on disk. Stopped processes don't
-        // reconnect, and a coordinator that dies before writing its last records needs them again.
-        self.stop_roles(&outcome);
-
-        let steps = self.scheduler.steps_done();
-        match outcome {
-            RunEnd::Finished { .. } => {
-                flushed?;
-                Ok(self.reporter.summary(steps, &counters, folder, reason))
-            }
-            RunEnd::Failed(reason) => Err(CoordinatorError::Failed {
-                reason,
-                steps,
-                run_dir: folder.path().to_owned(),
-            }),
-            RunEnd::Interrupted => Err(CoordinatorError::Interrupted(Interruption {
-                reason,
-                steps,
-            })),
-        }
-    }
-
-    /// Tells the workers and the learner to exit. The command includes the reason, and says whether
-    /// the run has ended permanently.
-    fn stop_roles(&mut self, outcome: &RunEnd) {
-        match outcome {
-            RunEnd::Finished {
-                stopped_early: false,
-            } => self.roles.stop_all("the run is done", true),
-            RunEnd::Failed(reason) => {
-                let reason = format!("the run failed: {reason}");
-                self.roles.stop_all(&reason, true);
-            }
-            _ => self.roles.stop_all("the run was stopped", false),
         }
     }
 }

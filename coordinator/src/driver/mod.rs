@@ -10,7 +10,6 @@
 //!   episodes in an environment. [`caller`] talks to the Python script that drives the run.
 //! - `roles` holds the gRPC streams to the workers and the learner.
 //! - `batch` makes the messages of a step's batch for the learner.
-//! - `budget` decides what still fits into the limits of time and cost.
 //! - `policies` manages the adapters.
 //! - `reporter` records steps, evaluations and costs, and publishes them as `events`.
 //!
@@ -19,7 +18,6 @@
 //! `overwritten` keeps the run that `--overwrite` replaces until the first step is done.
 
 mod batch;
-mod budget;
 pub mod caller;
 mod end_record;
 mod episodes;
@@ -113,7 +111,7 @@ pub(crate) fn drive(
         let event_loop = EventLoop::new(prepared, &folder, resumed, channels, started);
         let mut event_loop = event_loop.await.inspect_err(failed)?;
         let supervisor = Supervisor::start(processes, &exited, &statuses);
-        let outcome = event_loop
+        let reason = event_loop
             .run(&mut arrivals, &mut received, exits, shutdown.clone())
             .await;
 
@@ -129,7 +127,7 @@ pub(crate) fn drive(
             keep_workers,
             folder,
         };
-        open.run(outcome, shutdown).await
+        open.run(reason, shutdown).await
     })
 }
 

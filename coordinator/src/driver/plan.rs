@@ -13,7 +13,7 @@ use tina_reply::ReplyStart;
 use tina_results::Comparison;
 use tina_results::statistics::mean;
 use tina_reward::RewardKind;
-use tina_run::{folder::RunFolder, journal::ResumeState, sampling::sampling_params};
+use tina_run::{EndReason, folder::RunFolder, journal::ResumeState, sampling::sampling_params};
 use tina_scheduler::SchedulerPlan;
 use tina_scoring::NeedsCaller;
 
@@ -230,11 +230,18 @@ pub(super) fn plan(
     let fixed = prepared.fixed_policies().iter();
     let training = prepared.training();
     let stop_after = training.and_then(|training| training.stop_after);
+    let steps = config.run.steps.min(stop_after.unwrap_or(u64::MAX));
+    let done = resumed.tail.last().map_or(0, |record| record.step);
     let mut learner_gpus = config.learner_devices();
     learner_gpus.retain(|device| device.is_gpu());
 
     SchedulerPlan {
-        steps: config.run.steps.min(stop_after.unwrap_or(u64::MAX)),
+        steps,
+        last_step_reason: if steps.max(done) < config.run.steps {
+            EndReason::StopAfter
+        } else {
+            EndReason::Finished
+        },
         stages: config.stage_schedule(),
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,

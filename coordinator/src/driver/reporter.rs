@@ -5,7 +5,7 @@ use std::{mem::replace, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_data::Prompt;
-use tina_proto::v1::{self, NoSignal, Phase};
+use tina_proto::v1::{self, Phase};
 use tina_records::{
     add_evaluation,
     step::{StepContext, step_record},
@@ -13,11 +13,11 @@ use tina_records::{
 use tina_results::{
     advice::{
         caveats,
-        notes::{LOOK_BACK, has_completions, no_signal_reason},
+        notes::{LOOK_BACK, has_completions},
     },
     measure::{Measure, format_rewards},
     suites,
-    summary::{accuracy_of, comparable, has_stopped_improving, reward_of, since_last_change},
+    summary::{accuracy_of, comparable, reward_of, since_last_change},
     unscored::{is_unscored_eval, is_unscored_step},
 };
 use tina_run::{
@@ -27,7 +27,10 @@ use tina_run::{
     messages,
     status::{add_notes, best_kept_step, complete_report},
 };
-use tina_scheduler::{Scheduler, StepDone};
+use tina_scheduler::{
+    RunProgress, Scheduler, StepDone,
+    budget::{self, Budget},
+};
 use tina_scoring::Scorer;
 use tina_trackers::Trackers;
 use tokio::{
@@ -35,10 +38,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
-    RunEvent, RunSummary,
-    budget::{self, Budget},
-};
+use super::{RunEvent, RunSummary};
 use crate::services::Shared;
 
 /// How often the status is reported while phase and step stay the same.
@@ -75,8 +75,6 @@ pub(super) struct Reporter {
     /// The values that the time and token counters had when the last step was recorded, or at
     /// startup.
     at_last_step: Counters,
-    /// The number of consecutive steps, up to the latest, without a learning signal.
-    without_signal: u64,
     /// The time of the last report, with its phase and step.
     reported: (Instant, Phase, u64),
     /// When the time and token counters were last written to the run's database.
@@ -96,13 +94,6 @@ impl Reporter {
         scorer: Scorer,
         suite_prompts: usize,
     ) -> Self {
-        let has_signal = |reason: &NoSignal| {
-            config.learns_from_equal_rewards()
-                && matches!(reason, NoSignal::Alike | NoSignal::Solved)
-        };
-        let streak = resumed.without_signal.rsplit(has_signal).next();
-        let without_signal = streak.unwrap_or_default().len() as u64;
-
         Self {
             warnings: messages::warnings(shared.spec.run_dir.as_ref()),
             config,
@@ -119,7 +110,6 @@ impl Reporter {
             counters: resumed.counters,
             busy: Duration::ZERO,
             at_last_step: resumed.counters,
-            without_signal,
             reported: (started, Phase::Unspecified, 0),
             counted: started,
             end: None,
@@ -255,45 +245,23 @@ impl Reporter {
         best_kept_step(&self.evals, &adapters, &pending)
     }
 
-    /// Whether early stopping applies because the evaluations stopped improving (`eval.patience`).
-    pub(super) fn has_stopped_improving(&self) -> bool {
-        has_stopped_improving(&self.evals, &self.config)
-    }
-
-    /// Counts consecutive steps without a learning signal. When the count reaches
-    /// `run.max_steps_without_signal`, returns why the latest step had no signal, and a message for
-    /// the user.
-    pub(super) fn without_signal(&mut self) -> Option<(NoSignal, String)> {
-        self.without_signal += 1;
-        if self.no_signal_reason().is_none() {
-            self.without_signal = 0;
+    /// Returns what the stop policy decides on.
+    pub(super) fn progress(&self, scheduler: &Scheduler) -> RunProgress<'_> {
+        RunProgress {
+            counts: scheduler.step_counts(),
+            steps: &self.tail,
+            evals: &self.evals,
+            budget: self.budget(scheduler),
         }
-        self.at_limit_without_signal()
-    }
-
-    /// A run that has failed at the limit and is resumed may reach it once more.
-    pub(super) fn at_limit_without_signal(&self) -> Option<(NoSignal, String)> {
-        let count = self.without_signal;
-        if count == 0 || !count.is_multiple_of(self.config.run.max_steps_without_signal) {
-            return None;
-        }
-        let (reason, cause) = self.no_signal_reason()?;
-        let how_often = format!("{count} steps in a row (run.max_steps_without_signal)");
-        Some((reason, format!("{cause}\nThis happened {how_often}.")))
-    }
-
-    fn no_signal_reason(&self) -> Option<(NoSignal, String)> {
-        let streak = self.without_signal as usize;
-        no_signal_reason(&self.tail, streak, &self.evals, &self.config)
     }
 
     /// Returns `None` if the run has no limit of time or cost.
     pub(super) fn budget(&self, scheduler: &Scheduler) -> Option<Budget> {
         let counters = self.counters(scheduler);
-        let (limit, key) = counters.time_limit(&self.config)?;
+        let (seconds, limit) = counters.time_limit(&self.config)?;
         Some(Budget {
-            key,
-            seconds_left: limit - counters.elapsed_seconds,
+            limit,
+            seconds_left: seconds - counters.elapsed_seconds,
             step_seconds: self.step_seconds(),
             eval_seconds: budget::eval_seconds(
                 &self.config,

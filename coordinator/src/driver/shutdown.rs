@@ -3,7 +3,7 @@
 use std::{future::pending, time::Duration};
 
 use futures::future::OptionFuture;
-use tina_run::{folder::RunFolder, journal::Journal};
+use tina_run::{EndReason, folder::RunFolder, journal::Journal};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     end_record::EndRecord,
-    event_loop::{EventLoop, RunEnd, TaskResult, first_failure},
+    event_loop::{EventLoop, TaskResult, first_failure},
     overwritten::OverwrittenRun,
 };
 use crate::{CoordinatorError, RunSummary, StopRequests, services::Inbound, supervise::Supervisor};
@@ -50,16 +50,15 @@ impl Shutdown {
     /// Ends the processes, the upload, the services and the journal, in that order.
     pub(super) async fn run(
         mut self,
-        outcome: RunEnd,
+        reason: EndReason,
         stop_requests: watch::Receiver<StopRequests>,
     ) -> Result<RunSummary, CoordinatorError> {
         self.supervisor.expect_end();
         let uploader = self.event_loop.uploader.take();
         let tracker_tasks = self.event_loop.tracker_tasks.take();
-        let reason = self.event_loop.end_reason(&outcome);
         let end = self
             .event_loop
-            .end(outcome, &self.folder, &mut self.results);
+            .end(reason.clone(), &self.folder, &mut self.results);
         let summary = drain_until(&mut self.arrivals, end).await;
         // If the channel were dropped earlier, a process that is still sending would get an error
         // instead of the stop command.

@@ -67,9 +67,10 @@ impl fmt::Display for StopCause {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndReason {
+    #[default]
     Finished,
     /// Early stopping (`eval.patience`).
     Patience,

@@ -10,7 +10,7 @@ impl Scheduler {
             return self.finish();
         }
         self.check_missing();
-        if self.over.is_some() {
+        if self.end.is_some() {
             return;
         }
         let workers = self.workers.open.values();

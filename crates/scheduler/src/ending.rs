@@ -6,16 +6,45 @@
 //! | a pause | all open steps | if an open step waits for that |
 //! | an early end: patience, a solved task, a limit ahead | up to the given step | as planned, and at the end |
 //! | a stop | the oldest open step, unless it has to wait | no more |
-//! | a halt: a limit that is reached | nothing more | no more |
+//! | a halt: a limit that is reached, a failure, an interruption | nothing more | no more |
 //!
 //! The steps that won't be trained are dropped at once, so that they delay nothing and cost nothing more.
 //! The journal keeps their scored completions, and a resumed run continues them.
 
-use tina_base::{Purpose, RoundId};
+use std::mem::take;
 
-use crate::{Command, RunOutcome, Scheduler, learner::Batch};
+use tina_base::{Purpose, RoundId};
+use tina_results::end::{EndReason, StopCause};
+
+use crate::{Command, Scheduler, StepCounts, StopTime, learner::Batch};
+
+/// The first request to stop that the run has received.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StopRequest {
+    last_step: u64,
+    cause: StopCause,
+}
 
 impl Scheduler {
+    /// Returns `None` while the run goes on.
+    pub fn end_reason(&self) -> Option<&EndReason> {
+        self.end.as_ref()
+    }
+
+    /// Returns who has asked the run to stop, if anybody has.
+    pub fn stop_cause(&self) -> Option<StopCause> {
+        self.stop_request.map(|request| request.cause)
+    }
+
+    pub fn step_counts(&self) -> StepCounts {
+        StepCounts {
+            done: self.done.steps(),
+            committed: self.batch.as_ref().map_or(self.done.steps(), Batch::step),
+            begun: self.steps_begun(),
+            last: self.plan.steps,
+        }
+    }
+
     pub fn is_paused(&self) -> bool {
         self.paused
     }
@@ -24,17 +53,44 @@ impl Scheduler {
     pub(super) fn may_begin(&self, id: RoundId) -> bool {
         // A pause lets the open steps finish, and these can't be trained before a due evaluation.
         let unblocks_steps = id.purpose() == Purpose::Eval && self.rounds.newest_step().is_some();
-        self.stop_after.is_none() && (!self.paused || unblocks_steps)
+        self.stop_request.is_none() && (!self.paused || unblocks_steps)
+    }
+
+    /// Ends the run, or schedules its end. Returns the commands that must be executed at once.
+    pub fn apply_stop(&mut self, when: StopTime, reason: EndReason) -> Vec<Command> {
+        match when {
+            StopTime::AfterStep(step) => {
+                // The caller may still have to hand out samples of the dropped steps, so their
+                // cancellations wait for the next event.
+                self.end_after(step, reason);
+                Vec::new()
+            }
+            StopTime::Now => {
+                self.halt(reason);
+                take(&mut self.out)
+            }
+        }
+    }
+
+    /// Ends the run at the user's second request, or if the first one can't be met. The first
+    /// request's cause counts. Nothing more is recorded, so there is no command.
+    pub fn interrupt(&mut self, cause: StopCause) {
+        let cause = self.stop_cause().unwrap_or(cause);
+        self.end.get_or_insert(EndReason::Stopped(cause));
     }
 
     /// Makes `step` the run's last, or the step that the learner is training if that is later. The
-    /// final evaluation still follows. Returns false if the run would have ended by then anyway.
-    pub fn end_after(&mut self, step: u64) -> bool {
-        let earliest = self.batch.as_ref().map_or(self.done.steps(), Batch::step);
-        let planned = self.plan.steps;
-        self.plan.steps = step.max(earliest).min(planned);
+    /// final evaluation still follows.
+    fn end_after(&mut self, step: u64, reason: EndReason) {
+        let committed = self.step_counts().committed;
+        self.plan.steps = step.max(committed).min(self.plan.steps);
         self.drop_steps_after(self.plan.steps);
-        self.plan.steps < planned
+
+        // The step of `--stop-after` may have solved the task, which shows only after the run's end.
+        if self.end == Some(EndReason::StopAfter) {
+            self.end = Some(reason.clone());
+        }
+        self.plan.last_step_reason = reason;
     }
 
     /// Frees the workers, the rewards and the environment for the work that remains.
@@ -59,20 +115,17 @@ impl Scheduler {
         }
     }
 
-    /// Like [`Scheduler::end_after`], for the newest finished step.
-    pub fn end_here(&mut self) -> bool {
-        self.end_after(self.done.steps())
-    }
-
     /// From now on no new step begins, and the run ends after the current one.
-    pub(super) fn stop(&mut self) {
+    pub(super) fn stop(&mut self, cause: StopCause) {
         // A paced run abandons a step that is still being sampled, because its caller may be gone,
         // and with it the reward functions.
         let is_sampling = self.rounds.newest_step().is_some() && !self.plan.is_paced;
         let is_under_way = is_sampling || self.batch.is_some();
-        let last = self.done.steps() + u64::from(is_under_way);
-        let last = *self.stop_after.get_or_insert(last);
-        self.drop_steps_after(last);
+        let last_step = self.done.steps() + u64::from(is_under_way);
+        let request = *self
+            .stop_request
+            .get_or_insert(StopRequest { last_step, cause });
+        self.drop_steps_after(request.last_step);
         // A pause suspends the timeouts for missing workers, without which a stop could wait forever.
         self.paused = false;
     }
@@ -80,7 +133,7 @@ impl Scheduler {
     /// Whether a stop was requested, and the step in progress at that time has finished or has to
     /// wait: for an evaluation, which no longer opens, or for a process that may never connect.
     pub(super) fn has_stopped(&self) -> bool {
-        let Some(last) = self.stop_after else {
+        let Some(last) = self.stop_request.map(|request| request.last_step) else {
             return false;
         };
         let can_finish = self.rounds.open.contains_key(&RoundId::train(last))
@@ -110,10 +163,28 @@ impl Scheduler {
         !self.is_between_rounds() || self.next_round().is_some()
     }
 
+    /// Ends a run that has done all that it is going to.
     pub(super) fn finish(&mut self) {
-        self.over = Some(RunOutcome::Done);
-        self.out.push(Command::Finish {
-            stopped_early: self.has_work_left(),
+        self.halt(EndReason::Stopped(StopCause::Unknown));
+    }
+
+    pub(super) fn fail(&mut self, error: String) {
+        self.halt(EndReason::Failed(error));
+    }
+
+    /// Ends the run at once. The journal keeps the completions of its open steps. Unless `reason` is a
+    /// failure, it only counts if it cuts work off that nobody had asked to stop.
+    fn halt(&mut self, reason: EndReason) {
+        if self.end.is_some() {
+            return;
+        }
+        self.end = Some(if reason.error().is_some() {
+            reason
+        } else if !self.has_work_left() {
+            self.plan.last_step_reason.clone()
+        } else {
+            self.stop_cause().map_or(reason, EndReason::Stopped)
         });
+        self.out.push(Command::End);
     }
 }

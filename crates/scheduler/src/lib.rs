@@ -16,15 +16,19 @@
 //!   a standalone evaluation.
 //! - `policy` has the policy version to sample with, and the log-prob check that verifies weight sync.
 //!   `numerics` says when those must be equal, and `direct` schedules weight sync over NCCL.
-//! - `ending` decides what a pause, a stop or an early end means for the open steps.
+//! - `ending` decides what a pause, a stop or an early end means for the open steps, and keeps the reason.
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
 //! - `deadlines` enforces timeouts, `timeline` records where the time goes, and `snapshot` builds
 //!   status reports.
+//!
+//! Whether a run ends early depends on its results, which the scheduler doesn't compute. The
+//! [`StopPolicy`] decides that from the records and the [`budget`], and [`Scheduler::apply_stop`] obeys.
 //!
 //! `types` defines the scheduler's settings, events and commands. `address` identifies a worker's
 //! or learner's process.
 
 mod address;
+pub mod budget;
 mod deadlines;
 mod direct;
 mod dispatch;
@@ -42,6 +46,7 @@ mod simulation;
 mod snapshot;
 #[cfg(test)]
 mod speed_simulation;
+mod stop_policy;
 #[cfg(test)]
 mod tests;
 mod timeline;
@@ -51,26 +56,24 @@ mod workers;
 use std::{collections::VecDeque, time::Duration};
 
 use tina_base::Version;
-use tina_results::RestoredState;
+use tina_results::{RestoredState, end::EndReason};
 
 pub use self::{
     address::{Address, StreamId},
     rounds::episodes::{call_ids, episode_of},
+    stop_policy::{
+        RunProgress, Standstill, StepCounts, StopDecision, StopMessage, StopPolicy, StopTime,
+    },
     types::{Assignment, Command, EvalDone, Event, PromptKey, SchedulerPlan, StepDone},
 };
 use self::{
+    ending::StopRequest,
     learner::{Batch, Learner},
     policy::Policy,
     rounds::{History, Rounds, round::Round},
     timeline::Timeline,
     workers::{Worker, Workers, membership::Departure},
 };
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum RunOutcome {
-    Done,
-    Failed(String),
-}
 
 #[derive(Debug, Default)]
 pub struct Scheduler {
@@ -96,9 +99,9 @@ pub struct Scheduler {
     paused: bool,
     /// The last step that the caller of a paced run has allowed.
     allowed_steps: u64,
-    /// The total number of steps after which the run ends, or `None` if no stop was requested.
-    stop_after: Option<u64>,
-    over: Option<RunOutcome>,
+    stop_request: Option<StopRequest>,
+    /// This is set once the run has ended.
+    end: Option<EndReason>,
     learner_wait: Duration,
     rollout_wait: Duration,
     /// The time up to which `learner_wait` and `rollout_wait` have been accumulated.
@@ -131,9 +134,9 @@ impl Scheduler {
     }
 
     /// Handles one event at time `now` (since the scheduler's start), and appends the commands that
-    /// follow to `out`. After `Finish` or `Fail` it does nothing more.
+    /// follow to `out`. After [`Command::End`] it does nothing more.
     pub fn handle(&mut self, now: Duration, event: Event, out: &mut Vec<Command>) {
-        if self.over.is_some() {
+        if self.end.is_some() {
             return;
         }
         self.pass_time(now);
@@ -153,12 +156,9 @@ impl Scheduler {
             Event::Called(call, prompt) => self.called(call, prompt),
             Event::Scored(scored) => self.scored(scored),
             Event::Recorded(samples) => self.recorded(&samples),
-            Event::Evaluated { is_last } => {
+            Event::Evaluated => {
                 self.awaits_eval_results = false;
                 self.step_since = self.now;
-                if is_last {
-                    self.end_here();
-                }
             }
             Event::LearnerHello(stream, address, hello) => {
                 self.learner_hello(stream, address, hello);
@@ -185,10 +185,9 @@ impl Scheduler {
             Event::TrainUntil(step) => self.allowed_steps = step,
             Event::Evaluate => self.request_evaluation(),
             Event::Tick => self.check_deadlines(),
-            Event::Pause => self.paused = self.stop_after.is_none(),
+            Event::Pause => self.paused = self.stop_request.is_none(),
             Event::Resume => self.paused = false,
-            Event::Stop => self.stop(),
-            Event::Halt => self.finish(),
+            Event::Stop(cause) => self.stop(cause),
         }
         self.advance();
         self.update_lanes();
@@ -209,19 +208,6 @@ impl Scheduler {
     fn remove_role(&mut self, stream: StreamId, departure: &Departure) {
         self.remove_worker(stream, departure);
         self.remove_learner(stream, departure);
-    }
-
-    /// Ends the run with a reason that came from outside the scheduler.
-    pub fn give_up(&mut self, reason: String) -> Vec<Command> {
-        self.fail(reason);
-        std::mem::take(&mut self.out)
-    }
-
-    fn fail(&mut self, reason: String) {
-        if self.over.is_none() {
-            self.over = Some(RunOutcome::Failed(reason.clone()));
-            self.out.push(Command::Fail(reason));
-        }
     }
 
     /// Advances the clock, and accumulates the idle time of the learner and the workers. Idle time
@@ -282,7 +268,7 @@ impl Scheduler {
 
     /// Advances the run as far as possible without further events.
     fn advance(&mut self) {
-        while self.over.is_none() {
+        while self.end.is_none() {
             if self.has_stopped() {
                 return self.finish();
             }

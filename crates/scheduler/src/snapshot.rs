@@ -2,21 +2,22 @@
 
 use tina_base::Purpose;
 use tina_proto::v1;
+use tina_results::end::EndReason;
 
 use crate::{
-    RunOutcome, Scheduler,
+    Scheduler,
     rounds::round::Round,
     workers::{Worker, condition::WorkerCondition},
 };
 
 impl Scheduler {
     pub fn phase(&self) -> v1::Phase {
-        match &self.over {
-            Some(RunOutcome::Done) => return v1::Phase::Done,
-            Some(RunOutcome::Failed(_)) => return v1::Phase::Failed,
+        match &self.end {
+            Some(reason) if reason.error().is_some() => return v1::Phase::Failed,
+            Some(_) => return v1::Phase::Done,
             None => {}
         }
-        if self.stop_after.is_some() {
+        if self.stop_request.is_some() {
             return v1::Phase::Stopping;
         }
         if self.awaits_eval_results {
@@ -79,10 +80,12 @@ impl Scheduler {
             phase_tokens: sampling.phase_tokens,
             phase_remaining_seconds: sampling.phase_remaining_seconds,
             tokens_in_flight: sampling.tokens_in_flight,
-            error: match &self.over {
-                Some(RunOutcome::Failed(reason)) => reason.clone(),
-                _ => String::new(),
-            },
+            error: self
+                .end
+                .as_ref()
+                .and_then(EndReason::error)
+                .unwrap_or_default()
+                .to_owned(),
             message: self.message(),
             ..v1::RunStatus::default()
         }
@@ -149,11 +152,11 @@ impl Scheduler {
 
     /// The most important message for the user. It is empty if all is well.
     pub(crate) fn message(&self) -> String {
-        if self.over.is_some() {
+        if self.end.is_some() {
             String::new()
         } else if let Some(missing) = self.missing() {
             missing
-        } else if self.stop_after.is_some() {
+        } else if self.stop_request.is_some() {
             "finishing this step, then stopping".into()
         } else if self.paused && self.is_between_rounds() {
             "`tina control resume` continues the run".into()

@@ -2,6 +2,7 @@
 
 mod ahead;
 mod dispatch;
+mod ending;
 mod learner;
 mod pacing;
 mod progress;
@@ -11,11 +12,13 @@ use std::sync::Arc;
 use tina_base::RoundId;
 use tina_config::{SftTargets, StageSchedule};
 use tina_proto::v1;
-use tina_results::{Comparison, Completion};
+use tina_results::{Comparison, Completion, end::StopCause};
 
 use super::{types::*, *};
 
 pub(super) const MODEL: &str = "m";
+pub(super) const STOP: Event = Event::Stop(StopCause::Sigint);
+pub(super) const STOPPED: EndReason = EndReason::Stopped(StopCause::Sigint);
 
 pub(super) fn version(step: u64) -> Version {
     Version {
@@ -28,6 +31,7 @@ pub(super) fn plan() -> SchedulerPlan {
     SchedulerPlan {
         stages: StageSchedule::default(),
         steps: 2,
+        last_step_reason: EndReason::Finished,
         groups_per_step: 2,
         samples_per_group: 4,
         prompt_tokens: 0.0,
@@ -213,11 +217,17 @@ impl SchedulerFixture {
         all
     }
 
-    pub(super) fn failure(commands: &[Command]) -> Option<&str> {
-        commands.iter().find_map(|command| match command {
-            Command::Fail(reason) => Some(reason.as_str()),
-            _ => None,
-        })
+    /// Returns why the last commands end the run, or `None` if they don't.
+    pub(super) fn ending(&self) -> Option<EndReason> {
+        let mut commands = self.commands.iter();
+        if !commands.any(|command| matches!(command, Command::End)) {
+            return None;
+        }
+        self.scheduler.end_reason().cloned()
+    }
+
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.scheduler.end_reason()?.error()
     }
 
     /// Worker 0 sends the completions of all samples of step 1, and these are scored and recorded.
@@ -424,7 +434,7 @@ fn a_failed_sample_is_tried_elsewhere_and_when_all_failed_twice_the_run_ends() {
     let stream = 1 - stream;
     assert_eq!(fixture.handed(), [(stream, 0, 1)]);
     fixture.send(Event::SampleFailed(stream, failed));
-    let Some(Command::Fail(reason)) = fixture.commands.last() else {
+    let Some(EndReason::Failed(reason)) = fixture.ending() else {
         panic!("{:?}", fixture.commands)
     };
     assert!(
@@ -506,15 +516,10 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
         let done = done.expect("the round is done");
         assert_eq!(done.version, of);
         assert!(done.groups.iter().map(Vec::len).eq([3, 3]));
-        let over = commands.iter().any(|c| {
-            matches!(
-                c,
-                Command::Finish {
-                    stopped_early: false
-                }
-            )
-        });
-        assert_eq!(over, place == 1);
+        assert_eq!(
+            fixture.ending(),
+            (place == 1).then_some(EndReason::Finished)
+        );
     }
 }
 
@@ -543,20 +548,17 @@ fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
         assert!(!commands.iter().any(begins), "{commands:?}");
         assert!(!fixture.wait(1).iter().any(begins));
         assert_eq!(fixture.scheduler.phase(), v1::Phase::Evaluating);
-        let commands = fixture.send(Event::Evaluated { is_last }).to_vec();
+        if is_last {
+            fixture
+                .scheduler
+                .apply_stop(StopTime::AfterStep(0), EndReason::Patience);
+        }
+        let commands = fixture.send(Event::Evaluated).to_vec();
         // The time of the statistics belongs to the evaluation, and not to the next step.
         assert_eq!(fixture.scheduler.phase_times().evaluate, 1.0);
         assert_eq!(fixture.scheduler.step_since, fixture.now);
         assert_eq!(commands.iter().any(begins), !is_last, "{commands:?}");
-        let ends = |c: &Command| {
-            matches!(
-                c,
-                Command::Finish {
-                    stopped_early: false
-                }
-            )
-        };
-        assert_eq!(commands.iter().any(ends), is_last, "{commands:?}");
+        assert_eq!(fixture.ending(), is_last.then_some(EndReason::Patience));
     }
 }
 
@@ -620,24 +622,17 @@ fn a_run_without_workers_in_mid_step_ends_after_the_start_timeout_and_not_before
     let mut fixture = SchedulerFixture::with_workers(&[8]);
     let lost = |stream| Event::Lost(stream, "gone".into());
     fixture.send(lost(0));
-    assert_eq!(
-        SchedulerFixture::failure(&fixture.beats(55, &[], |_| 0)),
-        None
-    );
+    fixture.beats(55, &[], |_| 0);
+    assert_eq!(fixture.failure(), None);
     fixture.worker_joins(1, 8, "cpu-x");
     fixture.loads(1, version(0), &[-1.0, -2.0]);
-    assert_eq!(
-        SchedulerFixture::failure(&fixture.beats(10, &[1], |second| second)),
-        None
-    );
+    fixture.beats(10, &[1], |second| second);
+    assert_eq!(fixture.failure(), None);
     fixture.send(lost(1));
-    assert_eq!(
-        SchedulerFixture::failure(&fixture.beats(55, &[], |_| 0)),
-        None,
-        "waits anew"
-    );
-    let commands = fixture.beats(10, &[], |_| 0);
-    let reason = SchedulerFixture::failure(&commands).unwrap();
+    fixture.beats(55, &[], |_| 0);
+    assert_eq!(fixture.failure(), None, "waits anew");
+    fixture.beats(10, &[], |_| 0);
+    let reason = fixture.failure().unwrap();
     assert!(
         reason.contains("start_timeout_s") && reason.contains("waiting for a rollout worker"),
         "{reason}"
@@ -648,16 +643,13 @@ fn a_run_without_workers_in_mid_step_ends_after_the_start_timeout_and_not_before
 fn a_pause_lets_a_run_wait_for_its_workers() {
     let mut fixture = SchedulerFixture::with_workers(&[8]);
     fixture.send(Event::Pause);
-    assert_eq!(
-        SchedulerFixture::failure(&fixture.beats(100, &[], |_| 0)),
-        None
-    );
+    fixture.beats(100, &[], |_| 0);
+    assert_eq!(fixture.failure(), None);
     fixture.send(Event::Resume);
-    assert_eq!(
-        SchedulerFixture::failure(&fixture.beats(55, &[], |_| 0)),
-        None
-    );
-    assert!(SchedulerFixture::failure(&fixture.beats(10, &[], |_| 0)).is_some());
+    fixture.beats(55, &[], |_| 0);
+    assert_eq!(fixture.failure(), None);
+    fixture.beats(10, &[], |_| 0);
+    assert!(fixture.failure().is_some());
 }
 
 #[test]
@@ -672,11 +664,11 @@ fn when_all_launched_workers_are_refused_the_run_ends_at_once_with_the_reasons()
         fixture.loads(0, version(0), &[-1.0]);
         let commands = fixture.beats(1, &[0], |_| 0);
         assert_eq!(
-            SchedulerFixture::failure(&commands).is_some(),
+            fixture.failure().is_some(),
             ends,
             "{launched}: {commands:?}"
         );
-        if let Some(reason) = SchedulerFixture::failure(&commands) {
+        if let Some(reason) = fixture.failure() {
             assert!(reason.contains("w0: weight sync check failed"), "{reason}");
         }
     }

@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use tina_base::{GroupId, Purpose, RoundId, SampleId, Version, device::DeviceName};
 use tina_config::StageSchedule;
 use tina_proto::v1;
-use tina_results::{Comparison, Completion, Group};
+use tina_results::{
+    Comparison, Completion, Group,
+    end::{EndReason, StopCause},
+};
 
 use crate::address::{Address, StreamId};
 
@@ -13,6 +16,8 @@ use crate::address::{Address, StreamId};
 #[derive(Clone, Debug, Default)]
 pub struct SchedulerPlan {
     pub steps: u64,
+    /// Why the run ends after `steps` steps.
+    pub last_step_reason: EndReason,
     pub stages: StageSchedule,
     pub groups_per_step: u32,
     pub samples_per_group: u32,
@@ -157,11 +162,8 @@ pub enum Event {
     Called(SampleId, PromptKey),
     /// A completion has been scored, or an episode has ended and returned its reward.
     Scored(Arc<Completion>),
-    /// The coordinator has decided whether the last evaluation stops the run early.
-    Evaluated {
-        /// Whether the run ends with this evaluation.
-        is_last: bool,
-    },
+    /// The last evaluation is recorded, and the stop policy has seen it.
+    Evaluated,
     /// The listed completions are now stored in the run's database. They must be the same `Arc`s
     /// that `Command::Record` carried.
     Recorded(Vec<Arc<Completion>>),
@@ -176,9 +178,7 @@ pub enum Event {
     Pause,
     Resume,
     /// A request to end the run once the current step has finished.
-    Stop,
-    /// Ends the run at once. The journal keeps the completions of its open steps.
-    Halt,
+    Stop(StopCause),
 }
 
 impl Event {
@@ -289,11 +289,9 @@ pub enum Command {
     Announce(String),
     /// Log a warning, and show it to the user.
     Warn(String),
-    Finish {
-        /// Whether the run ended before its last step.
-        stopped_early: bool,
-    },
-    Fail(String),
+    /// The run has ended. Read [`crate::Scheduler::end_reason`] after the earlier commands, because the
+    /// stop policy has yet to see a step that they record.
+    End,
 }
 
 impl Command {

@@ -1,29 +1,16 @@
-//! Executes the orders to pause and stop, enforces the limits of time and cost, and
-//! determines why the run has ended.
+//! Executes the orders to pause and stop, and the decisions of the stop policy. Then ends the run.
 
 use std::net::IpAddr;
 
-use tina_run::{EndReason, StopCause};
-use tina_scheduler::Event;
+use tina_base::RoundId;
+use tina_run::{EndReason, StopCause, folder::RunFolder, journal::JournalWrite};
+use tina_scheduler::{
+    Event, RunProgress, Standstill, StopDecision, StopMessage, StopPolicy, StopTime,
+};
+use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::{EventLoop, RunEnd};
-use crate::services::Order;
-
-/// What has happened that may end the run. The scheduler only knows whether work is left.
-#[derive(Default)]
-pub(super) struct EndCauses {
-    /// Why the run was asked to stop after the current step.
-    stop: Option<EndReason>,
-    /// Why an earlier step than the planned one was made the last.
-    pub(super) shortened: Option<EndReason>,
-    pub(super) lacks_signal: bool,
-}
-
-impl EndCauses {
-    pub(super) fn is_stopping(&self) -> bool {
-        self.stop.is_some()
-    }
-}
+use super::{EventLoop, TaskResult, first_failure};
+use crate::{CoordinatorError, Interruption, RunEvent, RunSummary, services::Order};
 
 impl EventLoop {
     pub(super) fn obey_operator(&mut self, order: Order, address: Option<IpAddr>) {
@@ -42,87 +29,133 @@ impl EventLoop {
             Order::Stop => {
                 self.reporter
                     .announce(format!("stop ordered by {operator}"));
-                self.stop(EndReason::Stopped(operator));
+                self.handle(Event::Stop(operator));
             }
         }
-    }
-
-    /// Ends the run after the current step, without an evaluation. The first reason counts.
-    pub(super) fn stop(&mut self, reason: EndReason) {
-        self.causes.stop.get_or_insert(reason);
-        self.handle(Event::Stop);
     }
 
     /// Ends the run without waiting for the current step.
     pub(super) fn interrupt(&mut self, cause: StopCause) {
-        if !matches!(self.causes.stop, Some(EndReason::Stopped(_))) {
-            self.causes.stop = Some(EndReason::Stopped(cause));
+        if self.scheduler.end_reason().is_none() {
+            self.scheduler.interrupt(cause);
+            self.is_interrupted = true;
         }
-        self.outcome = Some(RunEnd::Interrupted);
     }
 
-    /// Makes the run end after the last step that fits into its limit.
-    pub(super) fn shorten_to_limit(&mut self) {
-        let Some(budget) = self.reporter.budget(&self.scheduler) else {
+    pub(super) fn fail(&mut self, error: String) {
+        self.apply_stop(StopDecision {
+            when: StopTime::Now,
+            reason: EndReason::Failed(error),
+            message: None,
+        });
+    }
+
+    /// Makes one of the policy's checks, and executes its decisions.
+    pub(super) fn consult_stop_policy<D: IntoIterator<Item = StopDecision>>(
+        &mut self,
+        check: fn(&mut StopPolicy, &RunProgress<'_>) -> D,
+    ) {
+        // A standalone evaluation has no training to cut short.
+        if self.scheduler.has_fixed_policies() {
             return;
-        };
-        let last = budget.last_step(self.scheduler.steps_done(), self.scheduler.steps_begun());
-        let is_shortened = last.is_some_and(|last| self.scheduler.end_after(last));
-        if is_shortened && self.causes.shortened.is_none() {
-            self.causes.shortened = Some(EndReason::from(budget.key));
-            self.reporter.warn(format!(
-                "{} is nearly reached, so the run begins no further step; to continue, \
-                 raise the limit and use `--resume`",
-                budget.key
-            ));
+        }
+        let progress = self.reporter.progress(&self.scheduler);
+        for decision in check(&mut self.stop_policy, &progress) {
+            self.apply_stop(decision);
         }
     }
 
-    /// Ends a run that has reached its limit, whatever it is doing. Its machines cost money also while
-    /// it waits.
     pub(super) fn enforce_limit(&mut self) {
-        let Some(budget) = self.reporter.budget(&self.scheduler) else {
-            return;
-        };
-        if self.outcome.is_some() || !budget.is_spent() {
-            return;
+        if self.scheduler.end_reason().is_none()
+            && let Some(budget) = self.reporter.budget(&self.scheduler)
+            && let Some(decision) = StopPolicy::at_limit(&budget, self.standstill())
+        {
+            self.apply_stop(decision);
         }
-        let when = if self.scheduler.is_paused() {
-            "during a pause"
-        } else if self.failures.is_down() {
-            "while a reward was down"
-        } else if self.scheduler.awaits_connection() {
-            "while a worker or the learner was missing"
-        } else if budget.is_grace_over() {
-            "before the current step or evaluation was done"
-        } else {
-            return;
-        };
-
-        self.reporter.warn(format!(
-            "{} was reached {when}, so the run ends; to continue, raise the limit and use `--resume`",
-            budget.key
-        ));
-        self.causes.stop.get_or_insert(EndReason::from(budget.key));
-        self.handle(Event::Halt);
     }
 
-    pub(in crate::driver) fn end_reason(&self, outcome: &RunEnd) -> EndReason {
-        let causes = &self.causes;
-        let has_done_all = self.scheduler.has_fixed_policies()
-            || self.scheduler.steps_done() >= self.config.run.steps;
-        match outcome {
-            RunEnd::Failed(error) if causes.lacks_signal => EndReason::NoSignal(error.clone()),
-            RunEnd::Failed(error) => EndReason::Failed(error.clone()),
-            RunEnd::Interrupted
-            | RunEnd::Finished {
-                stopped_early: true,
-            } => {
-                let unknown = EndReason::Stopped(StopCause::Unknown);
-                causes.stop.clone().unwrap_or(unknown)
-            }
-            RunEnd::Finished { .. } if has_done_all => EndReason::Finished,
-            RunEnd::Finished { .. } => causes.shortened.clone().unwrap_or(EndReason::StopAfter),
+    fn standstill(&self) -> Option<Standstill> {
+        if self.scheduler.is_paused() {
+            Some(Standstill::Pause)
+        } else if self.failures.is_down() {
+            Some(Standstill::RewardOutage)
+        } else if self.scheduler.awaits_connection() {
+            Some(Standstill::MissingProcess)
+        } else {
+            None
+        }
+    }
+
+    fn apply_stop(&mut self, decision: StopDecision) {
+        match decision.message {
+            Some(StopMessage::Note(text)) => self.reporter.send(RunEvent::Note(text)),
+            Some(StopMessage::Warning(text)) => self.reporter.warn(text),
+            None => {}
+        }
+        for command in self.scheduler.apply_stop(decision.when, decision.reason) {
+            self.execute(command);
+        }
+    }
+
+    /// Flushes everything to disk, stops the workers and the learner, and builds the summary.
+    pub(in crate::driver) async fn end(
+        mut self,
+        mut reason: EndReason,
+        folder: &RunFolder,
+        results: &mut UnboundedReceiver<TaskResult>,
+    ) -> Result<RunSummary, CoordinatorError> {
+        // The shutdown may wait for checkpoints and uploads, during which a judge would still be paid.
+        self.cancel_rounds_from(RoundId::eval(0));
+
+        self.reporter.report_end(reason.clone(), &self.scheduler);
+        if self.is_interrupted {
+            // Don't wait for the workers and the learner. A resumed run restarts them.
+            self.stop_roles(&reason);
+        }
+
+        let counters = self.reporter.counters(&self.scheduler);
+        self.shared.journal.write(JournalWrite::Counters(counters));
+        let flushed = self.shared.journal.flush().await;
+        self.policies.close().await;
+        if let Some(error) = first_failure(results)
+            && reason.error().is_none()
+            && !self.is_interrupted
+        {
+            reason = EndReason::Failed(error);
+        }
+
+        // Stop the workers and the learner only once everything is on disk. Stopped processes don't
+        // reconnect, and a coordinator that dies before writing its last records needs them again.
+        self.stop_roles(&reason);
+
+        let steps = self.scheduler.steps_done();
+        if self.is_interrupted {
+            return Err(CoordinatorError::Interrupted(Interruption {
+                reason,
+                steps,
+            }));
+        }
+        if let Some(error) = reason.error() {
+            return Err(CoordinatorError::Failed {
+                reason: error.to_owned(),
+                steps,
+                run_dir: folder.path().to_owned(),
+            });
+        }
+        flushed?;
+        Ok(self.reporter.summary(steps, &counters, folder, reason))
+    }
+
+    /// Tells the workers and the learner to exit. The command includes the reason, and says whether
+    /// the run has ended permanently.
+    fn stop_roles(&mut self, reason: &EndReason) {
+        if let Some(error) = reason.error() {
+            self.roles
+                .stop_all(&format!("the run failed: {error}"), true);
+        } else if matches!(reason, EndReason::Stopped(_)) {
+            self.roles.stop_all("the run was stopped", false);
+        } else {
+            self.roles.stop_all("the run is done", true);
         }
     }
 }

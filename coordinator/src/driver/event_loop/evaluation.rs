@@ -12,7 +12,7 @@ use tina_data::{Prompt, suites::LoadedSuite};
 use tina_model::Tokenizer;
 use tina_proto::v1;
 use tina_run::adapters::AdapterChange;
-use tina_scheduler::{Command, EvalDone, Event};
+use tina_scheduler::{Command, EvalDone, Event, StopPolicy};
 
 use super::{EventLoop, TaskResult};
 use tina_records::suites::eval_record_with_suites;
@@ -49,11 +49,7 @@ impl PendingEvaluation {
 pub(super) fn must_follow_evaluation(command: &Command) -> bool {
     matches!(
         command,
-        Command::RecordStep(_)
-            | Command::RecordEval(_)
-            | Command::Rollback(_)
-            | Command::Finish { .. }
-            | Command::Fail(_)
+        Command::RecordStep(_) | Command::RecordEval(_) | Command::Rollback(_) | Command::End
     )
 }
 
@@ -101,7 +97,7 @@ impl EventLoop {
             self.policies.change(AdapterChange::SetBest(step));
         }
         self.save_run();
-        let is_last = self.has_stopped_improving();
-        self.pending.push_back(Event::Evaluated { is_last });
+        self.consult_stop_policy(StopPolicy::after_evaluation);
+        self.pending.push_back(Event::Evaluated);
     }
 }

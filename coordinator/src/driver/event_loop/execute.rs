@@ -5,17 +5,16 @@ use std::mem::take;
 use futures::future::try_join_all;
 use tina_base::{RoundId, SampleId, Version};
 use tina_proto::v1::{
-    self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
+    self, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
-use tina_results::{Group, summary::EARLY_STOPPING_MESSAGE};
+use tina_results::Group;
 use tina_run::{
-    EndReason,
     adapters::AdapterChange,
     journal::{JournalWrite, UpdateRecord},
 };
-use tina_scheduler::{Assignment, Command, Event, StepDone, StreamId};
+use tina_scheduler::{Assignment, Command, Event, StepDone, StopPolicy, StreamId};
 
-use super::{EventLoop, RunEnd, RunEvent, TaskResult, evaluation::must_follow_evaluation};
+use super::{EventLoop, TaskResult, evaluation::must_follow_evaluation};
 use crate::driver::{
     batch::{self, StepBatch},
     provenance::prompt_hash,
@@ -78,10 +77,8 @@ impl EventLoop {
             Command::Rollback(version) => self.roll_back(version),
             Command::Announce(text) => self.reporter.announce(text),
             Command::Warn(text) => self.reporter.warn(text),
-            Command::Finish { stopped_early } => {
-                self.outcome = Some(RunEnd::Finished { stopped_early });
-            }
-            Command::Fail(reason) => self.outcome = Some(RunEnd::Failed(reason)),
+            // The loop ends once the remaining events are handled.
+            Command::End => {}
         }
     }
 
@@ -193,45 +190,7 @@ impl EventLoop {
         }
         self.tell_caller(event);
         self.save_run();
-
-        match self.reporter.without_signal() {
-            Some((NoSignal::Solved, text)) => {
-                self.scheduler.end_here();
-                self.causes.shortened.get_or_insert(EndReason::Solved);
-                self.reporter.warn(text);
-            }
-            Some((_, text)) => {
-                self.causes.lacks_signal = true;
-                self.fail(text);
-            }
-            None => {}
-        }
-        self.shorten_to_limit();
-    }
-
-    /// Checks for early stopping (`eval.patience`) and notifies the user if it applies. The
-    /// evaluations are in the journal, so a resumed run stops at the same step.
-    pub(super) fn has_stopped_improving(&mut self) -> bool {
-        let has_stopped = !self.scheduler.has_fixed_policies()
-            && self.scheduler.steps_done() < self.config.run.steps
-            && self.reporter.has_stopped_improving();
-        if has_stopped {
-            self.causes.shortened.get_or_insert(EndReason::Patience);
-            self.reporter
-                .send(RunEvent::Note(EARLY_STOPPING_MESSAGE.to_owned()));
-        }
-        has_stopped
-    }
-
-    /// Ends a resumed run at the step at which it would have ended without the interruption.
-    pub(super) fn end_if_solved(&mut self) {
-        if let Some((NoSignal::Solved, text)) = self.reporter.at_limit_without_signal()
-            && self.scheduler.end_here()
-        {
-            self.causes.shortened.get_or_insert(EndReason::Solved);
-            let text = format!("{text} To continue, raise that limit.");
-            self.reporter.send(RunEvent::Note(text));
-        }
+        self.consult_stop_policy(StopPolicy::after_step);
     }
 
     pub(super) fn save_run(&self) {

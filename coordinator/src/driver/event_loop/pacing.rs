@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tina_base::{RoundId, Version, threads};
 use tina_data::Prompt;
-use tina_run::{EndReason, StopCause, adapters::AdapterChange};
+use tina_run::{StopCause, adapters::AdapterChange};
 use tina_scheduler::{EvalDone, Event, StepDone};
 use tokio::sync::oneshot;
 
@@ -66,7 +66,7 @@ impl EventLoop {
             CallerCommand::Train { step } => self.handle(Event::TrainUntil(step)),
             CallerCommand::Evaluate => self.handle(Event::Evaluate),
             CallerCommand::SaveAdapter => self.report_saved_adapter(),
-            CallerCommand::Stop => self.stop(EndReason::Stopped(StopCause::Script)),
+            CallerCommand::Stop => self.handle(Event::Stop(StopCause::Script)),
         }
     }
 

@@ -19,8 +19,8 @@ use tina_scoring::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{EventLoop, RunEnd, TaskResult};
-use crate::{StopRequests, driver::budget::GRACE_SECONDS};
+use super::{EventLoop, TaskResult};
+use crate::StopRequests;
 
 /// Why a run can't begin to score.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +66,7 @@ impl EventLoop {
     /// request to stop ends the wait, and so does the run's time limit.
     pub(super) async fn prepare_scoring(&mut self, mut stop: watch::Receiver<StopRequests>) {
         let budget = self.reporter.budget(&self.scheduler);
-        let seconds = budget.map(|budget| (budget.seconds_left + GRACE_SECONDS).max(0.0));
+        let seconds = budget.map(|budget| budget.seconds_until_halt());
         let time_left = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
 
         tokio::select! {
@@ -170,8 +170,10 @@ impl EventLoop {
         self.failures.advance(self.reporter.now(), progress);
         self.execute_failure_actions();
         // The current step can't be finished, so a request to stop after it would be ignored.
-        if self.failures.is_down() && self.causes.is_stopping() {
-            self.outcome.get_or_insert(RunEnd::Interrupted);
+        if self.failures.is_down()
+            && let Some(cause) = self.scheduler.stop_cause()
+        {
+            self.interrupt(cause);
         }
     }
 

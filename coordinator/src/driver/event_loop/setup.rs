@@ -15,7 +15,7 @@ use tina_run::{
     settings_history::SettingsHistory,
 };
 use tina_run_store::{StoreUploader, UploadTask};
-use tina_scheduler::Scheduler;
+use tina_scheduler::{Scheduler, StopPolicy};
 use tina_scoring::{
     Controls, ProgramDigests, Scorer, advantage::AdvantageFunction, failures::FailureTracker,
 };
@@ -25,7 +25,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{EventLoop, TaskResult, ending::EndCauses};
+use super::{EventLoop, TaskResult};
 use crate::{
     CoordinatorError, RunEvent,
     driver::{
@@ -195,6 +195,7 @@ impl EventLoop {
         let scorer = Scorer::start(&config, Some(&folder.logs()), caller_rewards);
         let mut event_loop = Self {
             scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
+            stop_policy: StopPolicy::new(config.clone(), &resumed.without_signal),
             settings: training.settings,
             pending: VecDeque::new(),
             roles: parts.roles,
@@ -234,8 +235,7 @@ impl EventLoop {
             shared: channels.shared,
             tasks: RoundTasks::default(),
             results: channels.results,
-            causes: EndCauses::default(),
-            outcome: None,
+            is_interrupted: false,
         };
 
         event_loop.warn_all(training.program_warnings);

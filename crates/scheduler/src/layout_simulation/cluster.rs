@@ -291,7 +291,8 @@ impl Cluster<'_> {
             Command::Record(completion) => self.events.push_back(Event::Recorded(vec![completion])),
             Command::SendBatch(_, version, groups) => self.train(version.step + 1, &groups),
             Command::RecordStep(done) => self.record_step(*done),
-            Command::Warn(text) | Command::Fail(text) => panic!("{text}: {:?}", self.case),
+            Command::Warn(text) => panic!("{text}: {:?}", self.case),
+            Command::End => assert_eq!(self.fixture.failure(), None, "{:?}", self.case),
             _ => {}
         }
     }

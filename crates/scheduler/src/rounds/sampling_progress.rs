@@ -29,7 +29,7 @@ impl Scheduler {
     /// `current` is the round that the status shows as its phase.
     pub(crate) fn sampling_progress(&self, current: Option<&Round>) -> SamplingProgress {
         let mut progress = SamplingProgress::default();
-        if self.over.is_some() {
+        if self.end.is_some() {
             return progress;
         }
 

@@ -27,7 +27,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_base::{SampleId, Version};
 use tina_proto::v1;
-use tina_results::{Completion, RestoredState};
+use tina_results::{Completion, RestoredState, end::EndReason};
 
 use self::{
     actors::{Kind, SimLearner, SimWorker},
@@ -309,13 +309,12 @@ impl Simulation {
                 self.write(Write::Rollback(version));
             }
             Command::Announce(_) | Command::Warn(_) | Command::Refuse(..) => {}
-            Command::Finish { stopped_early } => {
-                assert!(!stopped_early);
+            Command::End => {
+                assert_eq!(self.scheduler.end_reason(), Some(&EndReason::Finished));
                 let writes = std::mem::take(&mut self.writes);
                 self.journal.commit(writes, &self.world.plan);
                 self.finished = true;
             }
-            Command::Fail(reason) => panic!("the run failed: {reason}"),
         }
     }
 

@@ -37,6 +37,7 @@ pub(super) struct World {
 
 fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
     let plan = SchedulerPlan {
+        last_step_reason: tina_results::end::EndReason::Finished,
         steps: rng.random_range(2..6),
         groups_per_step: rng.random_range(1..9),
         samples_per_group: rng.random_range(1..9),

@@ -240,7 +240,8 @@ impl Cluster<'_> {
                 self.later(self.scenario.training, Happening::Trained(version.step + 1));
             }
             Command::RecordStep(done) => self.records.push(done.record),
-            Command::Warn(text) | Command::Fail(text) => panic!("{text}"),
+            Command::Warn(text) => panic!("{text}"),
+            Command::End => assert_eq!(self.fixture.failure(), None),
             _ => {}
         }
         None

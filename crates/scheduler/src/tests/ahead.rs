@@ -389,19 +389,11 @@ fn resampling_uses_the_same_reward_comparison_as_the_learner() {
 fn a_stop_ends_the_run_with_the_step_under_way_though_others_are_sampled_ahead() {
     let mut fixture = SchedulerFixture::one_worker(ahead(2));
     fixture.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
-    fixture.send(Event::Stop);
+    fixture.send(STOP);
     fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
     assert_eq!(fixture.batch_sent(), Some(1));
     fixture.step_is_learned(1);
-    let over = |c: &Command| {
-        matches!(
-            c,
-            Command::Finish {
-                stopped_early: true
-            }
-        )
-    };
-    assert!(fixture.commands.iter().any(over), "{:?}", fixture.commands);
+    assert_eq!(fixture.ending(), Some(STOPPED));
     assert_eq!(fixture.batch_sent(), None);
 }
 
@@ -425,16 +417,9 @@ fn paused_before_an_evaluation() -> SchedulerFixture {
 #[test]
 fn a_stop_does_not_wait_for_a_step_that_needs_an_evaluation_first() {
     let mut fixture = paused_before_an_evaluation();
-    let commands = fixture.send(Event::Stop);
-    assert!(
-        matches!(
-            commands,
-            [Command::Finish {
-                stopped_early: true
-            }]
-        ),
-        "{commands:?}"
-    );
+    let commands = fixture.send(STOP);
+    assert!(matches!(commands, [Command::End]), "{commands:?}");
+    assert_eq!(fixture.ending(), Some(STOPPED));
 }
 
 #[test]
@@ -486,14 +471,6 @@ fn a_synchronous_worker_waits_for_the_replay_on_its_gpu() {
     assert_eq!(fixture.steps_handed(), [2]);
 }
 
-/// Returns whether the last commands end the run before its last step, or `None` if it goes on.
-fn stopped_early(commands: &[Command]) -> Option<bool> {
-    commands.iter().find_map(|command| match command {
-        Command::Finish { stopped_early } => Some(*stopped_early),
-        _ => None,
-    })
-}
-
 fn first_cancelled(commands: &[Command]) -> Option<RoundId> {
     commands.iter().find_map(|command| match command {
         Command::CancelRoundsFrom(first) => Some(*first),
@@ -505,11 +482,11 @@ fn first_cancelled(commands: &[Command]) -> Option<RoundId> {
 fn a_stop_drops_all_steps_but_the_oldest() {
     for (staleness, expected) in [(0, None), (4, Some(RoundId::train(2)))] {
         let mut fixture = SchedulerFixture::one_worker(ahead(staleness));
-        assert_eq!(first_cancelled(fixture.send(Event::Stop)), expected);
+        assert_eq!(first_cancelled(fixture.send(STOP)), expected);
 
         fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
         fixture.step_is_learned(1);
-        assert_eq!(stopped_early(&fixture.commands), Some(true));
+        assert_eq!(fixture.ending(), Some(STOPPED));
     }
 }
 
@@ -519,10 +496,19 @@ fn an_early_end_leaves_the_later_open_steps_untrained() {
     for step in 1..=3 {
         fixture.step_is_sampled(step, 0, &[version(0)], [0.0, 1.0]);
     }
-    assert!(fixture.scheduler.end_after(2));
+    fixture
+        .scheduler
+        .apply_stop(StopTime::AfterStep(2), EndReason::Solved);
     fixture.step_is_learned(1);
     assert_eq!(fixture.batch_sent(), Some(2));
-    assert!(!fixture.scheduler.end_here(), "the learner has step 2");
+    fixture
+        .scheduler
+        .apply_stop(StopTime::AfterStep(1), EndReason::Solved);
+    assert_eq!(
+        fixture.scheduler.step_counts().last,
+        2,
+        "the learner has step 2"
+    );
     let cancelled = fixture.commands.iter().filter_map(|command| match command {
         Command::Cancel(_, group, _) => Some(group.round().step()),
         _ => None,
@@ -532,7 +518,7 @@ fn an_early_end_leaves_the_later_open_steps_untrained() {
 
     fixture.step_is_learned(2);
     assert_eq!(fixture.batch_sent(), None);
-    assert_eq!(stopped_early(&fixture.commands), Some(false));
+    assert_eq!(fixture.ending(), Some(EndReason::Solved));
 }
 
 #[test]
@@ -540,15 +526,25 @@ fn a_stop_waits_only_for_processes_that_are_connected_and_a_halt_for_none() {
     let lost = |stream| Event::Lost(stream, "gone".into());
     for staleness in [0, 4] {
         let mut sampling = SchedulerFixture::one_worker(ahead(staleness));
-        assert_eq!(stopped_early(sampling.send(Event::Stop)), None);
-        assert_eq!(stopped_early(sampling.send(lost(0))), Some(true));
+        sampling.send(STOP);
+        assert_eq!(sampling.ending(), None);
+        sampling.send(lost(0));
+        assert_eq!(sampling.ending(), Some(STOPPED));
 
-        for last in [lost(LEARNER), Event::Halt] {
+        for is_halted in [false, true] {
             let mut training = SchedulerFixture::one_worker(ahead(staleness));
             training.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-            training.send(Event::Stop);
-            assert_eq!(stopped_early(training.send(lost(0))), None);
-            assert_eq!(stopped_early(training.send(last)), Some(true));
+            training.send(STOP);
+            training.send(lost(0));
+            assert_eq!(training.ending(), None);
+            if is_halted {
+                training.commands = training
+                    .scheduler
+                    .apply_stop(StopTime::Now, EndReason::TimeLimit);
+            } else {
+                training.send(lost(LEARNER));
+            }
+            assert_eq!(training.ending(), Some(STOPPED));
         }
     }
 }

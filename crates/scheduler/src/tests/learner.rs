@@ -39,12 +39,10 @@ fn a_run_whose_learner_does_not_come_back_ends_after_the_start_timeout() {
     let mut fixture = SchedulerFixture::with_workers(&[8]);
     fixture.samples_are_done();
     fixture.send(Event::Lost(LEARNER, "gone".into()));
-    assert_eq!(
-        SchedulerFixture::failure(&fixture.beats(55, &[0], |second| second)),
-        None
-    );
-    let commands = fixture.beats(10, &[0], |second| second);
-    let reason = SchedulerFixture::failure(&commands).unwrap();
+    fixture.beats(55, &[0], |second| second);
+    assert_eq!(fixture.failure(), None);
+    fixture.beats(10, &[0], |second| second);
+    let reason = fixture.failure().unwrap();
     assert!(reason.contains("waiting for a learner"), "{reason}");
 }
 
@@ -74,7 +72,8 @@ fn a_batch_that_the_learner_refuses_ends_the_run_with_its_reason() {
     let mut fixture = SchedulerFixture::with_workers(&[8]);
     let error = "I don't like it".to_owned();
     let refused = Event::BatchRefused(LEARNER, v1::BatchRefused { step: 1, error });
-    let reason = SchedulerFixture::failure(fixture.send(refused)).unwrap();
+    fixture.send(refused);
+    let reason = fixture.failure().unwrap();
     assert!(reason.contains("step 1: I don't like it"), "{reason}");
 }
 
@@ -120,17 +119,13 @@ fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
             _ => None,
         };
         assert_eq!(fixture.commands.iter().find_map(replay), Some(step - 1));
-        let commands = fixture.beats(50, &[0], |second| second);
-        assert_eq!(
-            SchedulerFixture::failure(&commands),
-            None,
-            "while step {step} is repeated"
-        );
+        fixture.beats(50, &[0], |second| second);
+        assert_eq!(fixture.failure(), None, "while step {step} is repeated");
         fixture.step_is_learned(step);
     }
     // After the replay, the workers get the full timeout to load the adapter.
-    let idle = fixture.beats(25, &[0], |_| 0);
-    assert_eq!(SchedulerFixture::failure(&idle), None);
+    fixture.beats(25, &[0], |_| 0);
+    assert_eq!(fixture.failure(), None);
     fixture.loads(0, version(3), &[-1.0, -2.0]);
     assert_eq!(fixture.handed().len(), 2);
 }
@@ -178,7 +173,7 @@ fn a_replay_with_other_arithmetic_discards_no_step() {
 #[test]
 fn nothing_is_replayed_on_another_initial_adapter() {
     let fixture = resume_with_other_adapters(0);
-    let reason = SchedulerFixture::failure(&fixture.commands).unwrap();
+    let reason = fixture.failure().unwrap();
     assert!(reason.contains("initial adapter"), "{reason}");
 }
 
@@ -206,7 +201,7 @@ fn steps_that_learn_from_given_answers_need_no_worker() {
 
 /// Resumes a run with two completed steps, and returns the commands of 100 seconds without a
 /// learner.
-fn resume_without_learner(plan: SchedulerPlan) -> Vec<Command> {
+fn resume_without_learner(plan: SchedulerPlan) -> SchedulerFixture {
     let restored = RestoredState {
         versions: (0..=2).map(version).collect(),
         model_digest: Some(MODEL.into()),
@@ -216,7 +211,8 @@ fn resume_without_learner(plan: SchedulerPlan) -> Vec<Command> {
     fixture.scheduler = Scheduler::new(plan, restored);
     // Processes that are still running need this time to reconnect and be told to exit.
     assert!(fixture.wait(4).is_empty());
-    fixture.wait(96).to_vec()
+    fixture.wait(96);
+    fixture
 }
 
 #[test]
@@ -225,16 +221,13 @@ fn a_resumed_run_ends_without_a_learner_only_if_all_its_results_are_on_disk() {
         saved_adapter: Some(version(2).digest),
         ..plan()
     };
-    let commands = resume_without_learner(complete());
+    let fixture = resume_without_learner(complete());
     assert!(
-        matches!(
-            commands[..],
-            [Command::Finish {
-                stopped_early: false
-            }]
-        ),
-        "{commands:?}"
+        matches!(fixture.commands[..], [Command::End]),
+        "{:?}",
+        fixture.commands
     );
+    assert_eq!(fixture.ending(), Some(EndReason::Finished));
 
     let without_adapter = plan();
     let with_older_adapter = SchedulerPlan {
@@ -256,8 +249,8 @@ fn a_resumed_run_ends_without_a_learner_only_if_all_its_results_are_on_disk() {
         with_step_left,
         with_evaluation_left,
     ] {
-        let commands = resume_without_learner(plan);
-        let reason = SchedulerFixture::failure(&commands).unwrap();
+        let fixture = resume_without_learner(plan);
+        let reason = fixture.failure().unwrap();
         assert!(reason.contains("waiting for a learner"), "{reason}");
     }
 }

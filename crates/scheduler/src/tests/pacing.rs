@@ -1,11 +1,11 @@
 //! Tests of runs that a caller drives, and of rewards that score a whole step.
 
 use tina_base::{Purpose, RoundId};
-use tina_results::RestoredState;
+use tina_results::{RestoredState, end::EndReason};
 
 use crate::{
     Command, Event, Scheduler, SchedulerPlan,
-    tests::{SchedulerFixture, completion, completion_event, plan, scored, version},
+    tests::{STOP, STOPPED, SchedulerFixture, completion, completion_event, plan, scored, version},
 };
 
 fn start(mut fixture: SchedulerFixture) -> SchedulerFixture {
@@ -20,14 +20,6 @@ fn paced(plan: SchedulerPlan) -> SchedulerFixture {
         is_paced: true,
         ..plan
     }))
-}
-
-/// Returns whether the run ended early, or `None` if it goes on.
-fn ending(fixture: &SchedulerFixture) -> Option<bool> {
-    fixture.commands.iter().find_map(|command| match command {
-        Command::Finish { stopped_early } => Some(*stopped_early),
-        _ => None,
-    })
 }
 
 fn sends_batch(fixture: &SchedulerFixture) -> bool {
@@ -48,7 +40,7 @@ fn a_paced_run_waits_before_each_step_and_after_the_last() {
     fixture.samples_are_done();
     fixture.step_is_learned(1);
     fixture.loads(0, version(1), &[-1.0, -2.0]);
-    assert_eq!((ending(&fixture), fixture.handed().len()), (None, 0));
+    assert_eq!((fixture.ending(), fixture.handed().len()), (None, 0));
 
     let evaluates = |command: &Command| matches!(command, Command::Sample(_, one) if one.group.round().purpose() == Purpose::Eval);
     assert!(fixture.send(Event::Evaluate).iter().any(evaluates));
@@ -58,25 +50,25 @@ fn a_paced_run_waits_before_each_step_and_after_the_last() {
     let answer = scored(answer);
     fixture.send(Event::Scored(answer.clone()));
     fixture.send(Event::Recorded(vec![answer]));
-    assert_eq!(ending(&fixture), None);
-    fixture.send(Event::Stop);
-    assert_eq!(ending(&fixture), Some(false));
+    assert_eq!(fixture.ending(), None);
+    fixture.send(STOP);
+    assert_eq!(fixture.ending(), Some(EndReason::Finished));
 }
 
 #[test]
 fn a_stop_abandons_sampling_but_waits_for_the_learner() {
     let mut sampling = paced(plan());
     sampling.send(Event::TrainUntil(1));
-    sampling.send(Event::Stop);
-    assert_eq!(ending(&sampling), Some(true));
+    sampling.send(STOP);
+    assert_eq!(sampling.ending(), Some(STOPPED));
 
     let mut learning = paced(plan());
     learning.send(Event::TrainUntil(1));
     learning.samples_are_done();
-    learning.send(Event::Stop);
-    assert_eq!(ending(&learning), None);
+    learning.send(STOP);
+    assert_eq!(learning.ending(), None);
     learning.step_is_learned(1);
-    assert_eq!(ending(&learning), Some(true));
+    assert_eq!(learning.ending(), Some(STOPPED));
 }
 
 #[test]

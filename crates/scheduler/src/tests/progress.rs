@@ -34,9 +34,12 @@ fn compute(fixture: &mut SchedulerFixture, computation: Computation) -> Option<S
         fixture.send(Event::LearnerHeartbeat(LEARNER, learner));
 
         for command in fixture.wait(1) {
-            if let Command::Stop(_, reason) | Command::Fail(reason) = command {
+            if let Command::Stop(_, reason) = command {
                 return Some(reason.clone());
             }
+        }
+        if let Some(reason) = fixture.failure() {
+            return Some(reason.to_owned());
         }
     }
     None

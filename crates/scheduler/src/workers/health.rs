@@ -215,12 +215,11 @@ mod tests {
         let mut fixture = SchedulerFixture::with_workers(&[1, 8]);
         fixture.scheduler.plan.start_timeout = Duration::from_secs(600);
         fixture.send(Event::Lost(1, "cut off".into()));
-        let mut commands = Vec::new();
         for _ in 0..40 {
-            commands.extend(fail(&mut fixture, 0, 0));
-            commands.extend(fixture.beats(3, &[0], |second| second));
+            fail(&mut fixture, 0, 0);
+            fixture.beats(3, &[0], |second| second);
         }
-        assert_eq!(SchedulerFixture::failure(&commands), None);
+        assert_eq!(fixture.failure(), None);
         let status = fixture.status("w0");
         assert!(status.state.starts_with("failing"), "{status:?}");
         // Each backoff is longer than the previous one.
@@ -236,22 +235,22 @@ mod tests {
         fixture.now += 2 * plan().worker_timeout;
         for _ in 0..2 {
             let commands = fail(&mut fixture, 0, 0);
-            assert_eq!(SchedulerFixture::failure(&commands), None);
+            assert_eq!(fixture.failure(), None);
             assert_eq!(samples_for(&commands, 0), 1);
             // The worker's completions may have been invalid, so it must drop them before it
             // retries.
             assert!(matches!(commands[0], Command::Cancel(0, ..)));
         }
-        let commands = fail(&mut fixture, 0, 0);
-        let reason = SchedulerFixture::failure(&commands).unwrap();
+        fail(&mut fixture, 0, 0);
+        let reason = fixture.failure().unwrap();
         assert!(reason.contains("sample 0 of group 0") && reason.contains("worker w0: no"));
     }
 
     #[test]
     fn three_workers_that_fail_at_one_sample_end_the_run() {
         let mut fixture = SchedulerFixture::with_workers(&[8, 8, 8, 8]);
-        let mut commands = Vec::new();
         for _ in 0..3 {
+            assert_eq!(fixture.failure(), None);
             let mut asked = fixture.scheduler.workers.open.values();
             let id = SampleId {
                 group: RoundId::train(1).group(0),
@@ -259,13 +258,9 @@ mod tests {
             };
             let stream = asked.find(|w| w.in_flight.contains(&id));
             let stream = stream.unwrap().stream;
-            commands = fail(&mut fixture, stream, 0);
+            fail(&mut fixture, stream, 0);
         }
-        assert!(
-            SchedulerFixture::failure(&commands)
-                .unwrap()
-                .contains("failed 3 times")
-        );
+        assert!(fixture.failure().unwrap().contains("failed 3 times"));
     }
 
     #[test]

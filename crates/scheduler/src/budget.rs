@@ -8,7 +8,7 @@ use tina_proto::v1;
 
 /// Work that is under way at the limit gets this long, so that a nearly complete step or evaluation
 /// isn't given up to save a few cents.
-pub(crate) const GRACE_SECONDS: f64 = 30.0;
+const GRACE_SECONDS: f64 = 30.0;
 
 /// Completions tend to grow during RL, and an evaluation that is cut off is paid for in vain.
 const EVAL_MARGIN: f64 = 1.5;
@@ -16,20 +16,19 @@ const EVAL_MARGIN: f64 = 1.5;
 const RECENT_EVALS: usize = 3;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget {
-    /// The config key that imposes the limit.
-    pub(super) key: RunLimit,
+pub struct Budget {
+    pub limit: RunLimit,
     /// This is negative after the limit.
-    pub(super) seconds_left: f64,
-    pub(super) step_seconds: f64,
-    pub(super) eval_seconds: f64,
-    pub(super) eval_every: u64,
+    pub seconds_left: f64,
+    pub step_seconds: f64,
+    pub eval_seconds: f64,
+    pub eval_every: u64,
 }
 
 impl Budget {
     /// Returns the step at which the run must end, or `None` if it can afford to begin another one.
     /// The steps after `done` and up to `begun` are open.
-    pub(super) fn last_step(&self, done: u64, begun: u64) -> Option<u64> {
+    pub(crate) fn last_step(&self, done: u64, begun: u64) -> Option<u64> {
         // The last evaluation is reserved, and so is one step, because the next ones may be slower.
         let mut needed = self.eval_seconds + self.step_seconds;
         // The first steps of a pipeline include filling it, so they don't predict many further ones.
@@ -45,18 +44,23 @@ impl Budget {
         None
     }
 
-    pub(super) fn is_spent(&self) -> bool {
+    pub(crate) fn is_spent(&self) -> bool {
         self.seconds_left <= 0.0
     }
 
-    pub(super) fn is_grace_over(&self) -> bool {
-        self.seconds_left + GRACE_SECONDS <= 0.0
+    pub(crate) fn is_grace_over(&self) -> bool {
+        self.seconds_until_halt() == 0.0
+    }
+
+    /// Returns the time after which the run ends whatever it is doing.
+    pub fn seconds_until_halt(&self) -> f64 {
+        (self.seconds_left + GRACE_SECONDS).max(0.0)
     }
 }
 
 /// Returns the time to reserve for an evaluation, from the recent ones or else from the newest step.
 /// `suite_prompts` is the number of prompts in `eval.suites`.
-pub(super) fn eval_seconds(
+pub fn eval_seconds(
     config: &RunConfig,
     suite_prompts: usize,
     steps: &[v1::StepRecord],
@@ -82,7 +86,7 @@ pub(super) fn eval_seconds(
 }
 
 /// Estimates how long an evaluation would take with the present suites, which a resume may have changed.
-pub(super) fn seconds_with_suites(eval: &v1::EvalRecord, suite_prompts: usize) -> f64 {
+pub fn seconds_with_suites(eval: &v1::EvalRecord, suite_prompts: usize) -> f64 {
     let held_out = f64::from(eval.problems.max(1));
     let earlier: u32 = eval.suites.iter().map(|suite| suite.groups).sum();
     eval.seconds * (held_out + suite_prompts as f64) / (held_out + f64::from(earlier))
@@ -94,7 +98,7 @@ mod tests {
 
     fn budget(seconds_left: f64, eval_every: u64) -> Budget {
         Budget {
-            key: RunLimit::Time,
+            limit: RunLimit::Time,
             seconds_left,
             step_seconds: 10.0,
             eval_seconds: 25.0,
