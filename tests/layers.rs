@@ -25,8 +25,8 @@ const LAYERS: [(Layer, &str); 5] = [
     (Layer::Base, "base config-schema"),
     (
         Layer::Library,
-        "chat config data detect exploration grammar http-client kernels model model-files net prepare \
-         proto remote-store reply results reward run run-store scoring torch trackers verifier",
+        "chat config data detect exploration grammar http-client kernels metrics model model-files net \
+         prepare proto remote-store reply results reward run run-store scoring torch trackers verifier",
     ),
     (
         Layer::Core,

@@ -16,13 +16,14 @@ pub(crate) fn device_info(device: DeviceName, numerics: String) -> DeviceInfo {
     )
 }
 
-/// Returns the peak resident memory of this process in bytes.
-pub(crate) fn peak_rss_bytes() -> u64 {
+/// Returns the peak resident memory of this process in bytes, if the system reports it.
+pub(crate) fn peak_rss_bytes() -> Option<u64> {
     // Unlike `getrusage`, this file doesn't count the memory of the process that started this one.
-    match fs::read_to_string("/proc/self/status") {
+    let bytes = match fs::read_to_string("/proc/self/status") {
         Ok(status) => high_water_mark(&status),
         Err(_) => tina_base::host::max_rss_bytes(),
-    }
+    };
+    (bytes > 0).then_some(bytes)
 }
 
 fn high_water_mark(status: &str) -> u64 {

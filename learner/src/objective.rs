@@ -26,7 +26,7 @@ pub(crate) struct Rewards {
     /// The rewards by group and sample. `None` marks an unscored sample.
     pub(crate) by_group: Vec<Vec<Option<f64>>>,
     /// The mean KL estimate per token. It is 0 if the KL penalty isn't applied to the reward.
-    pub(crate) mean_kl: f64,
+    pub(crate) mean_kl: Option<f64>,
     /// The token count and timings of the reference model's forward passes.
     pub(crate) cost: ForwardOutput,
 }
@@ -42,7 +42,7 @@ impl Rewards {
     ) -> Result<Self, TrainError> {
         let mut rewards = Self {
             by_group: batch.groups.iter().map(group_rewards).collect(),
-            mean_kl: 0.0,
+            mean_kl: None,
             cost: ForwardOutput::default(),
         };
         if kl.beta == 0.0 || !kl.in_reward {
@@ -69,7 +69,7 @@ impl Rewards {
             *reward = reward.map(|reward| reward - penalty);
             sum += penalty;
         }
-        rewards.mean_kl = sum / kl.beta / tokens.max(1) as f64;
+        rewards.mean_kl = (tokens > 0).then(|| sum / kl.beta / tokens as f64);
         Ok(rewards)
     }
 }

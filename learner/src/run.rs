@@ -57,7 +57,7 @@ pub struct LearnerRun {
     /// Whether the initial adapter was made again, and the coordinator has yet to accept it.
     pub(crate) is_unconfirmed: bool,
     /// How long the last checkpoint took, for the metrics of the next step.
-    pub(crate) seconds_checkpoint: f64,
+    pub(crate) seconds_checkpoint: Option<f64>,
 }
 
 impl LearnerRun {
@@ -212,7 +212,7 @@ impl LearnerRun {
             saved_at: Instant::now(),
             recorded_step: 0,
             is_unconfirmed: false,
-            seconds_checkpoint: 0.0,
+            seconds_checkpoint: None,
         };
         run.probe_logprobs = run.probe()?;
         run.share_adapter();

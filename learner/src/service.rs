@@ -28,6 +28,7 @@ use tina_base::{
     threads::{self, BlockingTask, run_blocking},
 };
 use tina_config::RunConfig;
+use tina_metrics::{Metric, wire};
 use tina_model::{Device, OperationCounter, Updates};
 use tina_net::{
     adapters::{GrpcTransport, TransportError, Uploader},
@@ -38,7 +39,7 @@ use tina_net::{
 };
 use tina_proto::v1::{
     BatchRefused, Goodbye, LearnerFailed, LearnerHeartbeat, LearnerHello, LearnerMessage,
-    LearnerStop, LearnerWelcome, PolicyVersion, RunSpec, StepResult, learner_command::Command,
+    LearnerStop, LearnerWelcome, PolicyVersion, RunSpec, learner_command::Command,
     learner_message::Message,
 };
 use tina_trainer::Progress;
@@ -396,7 +397,8 @@ impl Learner {
         let replay = self.replay.take();
         let device = self.options.device;
         self.task = self.run.take().map(|mut run| {
-            run.seconds_checkpoint = std::mem::take(&mut self.unreported_save_time).as_secs_f64();
+            let saving = std::mem::take(&mut self.unreported_save_time);
+            run.seconds_checkpoint = (!saving.is_zero()).then_some(saving.as_secs_f64());
             run.trainer.options.updates = updates.clone();
             run_blocking(move || {
                 let result = updates.run(device, || match replay {
@@ -626,13 +628,11 @@ async fn publish(
 
     match &mut message {
         Message::Ready(_) => info!(version = %version.short(), "ready"),
-        Message::StepResult(StepResult {
-            metrics: Some(metrics),
-            ..
-        }) => {
-            metrics.seconds_publish = started.elapsed().as_secs_f64();
-            metrics.seconds_total += metrics.seconds_publish;
-        }
+        Message::StepResult(result) => wire::edit_learner_metrics(result, |metrics| {
+            let seconds = started.elapsed().as_secs_f64();
+            metrics.set(Metric::SecondsPublish, seconds);
+            metrics.add(Metric::LearnerSeconds, seconds);
+        }),
         _ => {}
     }
     Ok(message)

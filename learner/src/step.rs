@@ -10,8 +10,9 @@
 
 use std::{sync::Arc, time::Instant};
 
+use tina_metrics::{Metric, Metrics, wire};
 use tina_model::Dropout;
-use tina_proto::v1::{LogprobsApart, PolicyVersion, StepMetrics, StepResult};
+use tina_proto::v1::{LogprobsApart, PolicyVersion, StepResult};
 use tina_trainer::{
     ForwardOutput, Loss, Optimizer, Progress, Snapshot, TrainError, TrainingSequence,
     advantage::advantages, loss::LossStats, ranks::RankAdapter,
@@ -44,9 +45,20 @@ const MAX_SKIPPED: u32 = 3;
 /// that a run may set.
 const MAX_HISTORY: usize = 256;
 
+/// These compare the policy with the one that sampled the tokens, which SFT doesn't have.
+const SAMPLER_COMPARISONS: [Metric; 7] = [
+    Metric::RatioMean,
+    Metric::RatioMax,
+    Metric::ClipFraction,
+    Metric::EffectiveSampleShare,
+    Metric::CorrectedFraction,
+    Metric::LogprobDiffMean,
+    Metric::LogprobDiffMax,
+];
+
 /// The outcome of an SFT or GRPO step.
 struct StepOutcome {
-    metrics: StepMetrics,
+    metrics: Metrics,
     /// The samples whose log-probs differ between the learner and the sampler.
     logprob_mismatch: Vec<LogprobsApart>,
     advantages: Vec<f64>,
@@ -85,22 +97,25 @@ impl LearnerRun {
         let bytes = self.trainer.adapter_file()?;
         let version = PolicyVersion::new(self.version.step + 1, self.trainer.adapter_digest()?);
 
-        let metrics = StepMetrics {
-            held_out_loss: self.held_out_loss(batch)?,
-            seconds_total: started.elapsed().as_secs_f64(),
-            peak_rss_bytes: host::peak_rss_bytes(),
-            staleness_mean: batch.staleness_mean(),
-            staleness_max: batch.staleness_max(),
-            seconds_checkpoint: self.seconds_checkpoint,
-            ..outcome.metrics
-        };
+        let mut metrics = outcome.metrics;
+        metrics.set(Metric::HeldOutLoss, self.held_out_loss(batch)?);
+        metrics.set(Metric::LearnerSeconds, started.elapsed().as_secs_f64());
+        metrics.set(Metric::SecondsCheckpoint, self.seconds_checkpoint);
+        metrics.set(
+            Metric::PeakRssBytes,
+            host::peak_rss_bytes().map(|bytes| bytes as f64),
+        );
+        if !stages.is_offline(version.step) {
+            metrics.set(Metric::StalenessMean, batch.staleness_mean());
+            metrics.set(Metric::StalenessMax, batch.staleness_max() as f64);
+        }
         let result = StepResult {
             version: Some(version.clone()),
             adapter_bytes: bytes.len() as u64,
-            metrics: Some(metrics),
             probe_logprobs: probe_logprobs.clone(),
             apart: outcome.logprob_mismatch,
             advantages: outcome.advantages,
+            ..wire::step_result(&metrics)
         };
 
         let max_staleness = self.model.settings.train.algorithm.max_staleness;
@@ -123,7 +138,7 @@ impl LearnerRun {
     /// Their grammars are ignored, so tokens that a grammar would force are trained on too.
     fn sft_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
         let mut sequences = sft_sequences(batch);
-        let mut metrics = StepMetrics::default();
+        let mut metrics = Metrics::default();
         self.optimize(
             &mut sequences,
             &[],
@@ -131,6 +146,14 @@ impl LearnerRun {
             before,
             &mut metrics,
         )?;
+
+        for metric in SAMPLER_COMPARISONS {
+            metrics.remove(metric);
+        }
+        // A mean over no target tokens is no cross-entropy of 0.
+        if !has_trained(&metrics) {
+            metrics.remove(Metric::Loss);
+        }
         Ok(StepOutcome {
             metrics,
             logprob_mismatch: Vec::new(),
@@ -165,7 +188,7 @@ impl LearnerRun {
         };
         let mut trained = without_forced_tokens(batch, &self.trainer)?;
         let sampled = SampledStep::new(&trained, before.adapter());
-        let mut metrics = StepMetrics::default();
+        let mut metrics = Metrics::default();
         if let Some(value) = train.algorithm.logprob_temperature {
             let cost = temperature::rescore(trained.to_mut(), &self.trainer, value)?;
             add_cost(&mut metrics, &cost);
@@ -193,22 +216,25 @@ impl LearnerRun {
         }
 
         let imitated = imitated_sequences(&trained, train);
-        metrics.completions_imitated = batch.imitated.len() as u32;
-        metrics.entropy_coef = batch.entropy_coef_mean();
+        if train.algorithm.explores() {
+            metrics.set(Metric::CompletionsImitated, batch.imitated.len() as f64);
+            metrics.set(Metric::EntropyCoef, batch.entropy_coef_mean());
+        }
 
         let untrained = self.forward_untrained(&trained, &sequences)?;
         let start_logprobs =
             self.optimize(&mut sequences, &imitated, &loss, before, &mut metrics)?;
         self.check_sampler(&sampled, &start_logprobs)?;
         if let Some(subsample) = subsample
-            && !metrics.skipped
+            && has_trained(&metrics)
         {
-            metrics.kl = subsample.mean_kl(&sequences, loss.kl.estimator);
+            metrics.set(Metric::Kl, subsample.mean_kl(&sequences, loss.kl.estimator));
         }
         if let Some(untrained) = untrained {
             self.add_untrained(&mut metrics, &untrained);
         }
-        metrics.lr *= self.limit_policy_change(before)?;
+        let kept = self.limit_policy_change(before)?;
+        metrics.set(Metric::Lr, metrics.get(Metric::Lr).map(|lr| lr * kept));
         let logprob_mismatch = logprob_mismatches(&trained, &start_logprobs);
         Ok(StepOutcome {
             metrics,
@@ -222,13 +248,13 @@ impl LearnerRun {
         &self,
         batch: &Batch,
         reference: Option<&RankAdapter>,
-        metrics: &mut StepMetrics,
+        metrics: &mut Metrics,
     ) -> Result<(Vec<Vec<f64>>, Vec<TrainingSequence>), LearnerError> {
         let train = &self.model.settings.train;
 
         // Subtract the KL penalty from the rewards, if it is applied there and not in the loss.
         let rewards = Rewards::new(&self.trainer, batch, &train.loss.kl, reference)?;
-        metrics.kl = rewards.mean_kl;
+        metrics.set(Metric::Kl, rewards.mean_kl);
         add_cost(metrics, &rewards.cost);
 
         // Turn the rewards into group-relative advantages, and give each token its loss weight.
@@ -243,7 +269,9 @@ impl LearnerRun {
         // On-policy distillation adds a per-token term to the advantages.
         if let Some(teacher) = &self.model.teacher {
             let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, &mut sequences)?;
-            metrics.teacher_kl = kl;
+            if count_weighted(&sequences) > 0 {
+                metrics.set(Metric::TeacherKl, kl);
+            }
             add_cost(metrics, &cost);
         }
         Ok((advantages, sequences))
@@ -292,12 +320,19 @@ impl LearnerRun {
     }
 
     /// Adds the result of [`Self::forward_untrained`] to the step's cost and mean entropy.
-    fn add_untrained(&self, metrics: &mut StepMetrics, untrained: &ForwardOutput) {
+    fn add_untrained(&self, metrics: &mut Metrics, untrained: &ForwardOutput) {
         add_cost(metrics, untrained);
         let iterations = self.model.settings.train.algorithm.iterations;
-        let trained_tokens = metrics.tokens_trained as f64 / f64::from(iterations);
-        let sum = metrics.entropy * trained_tokens + untrained.entropy;
-        metrics.entropy = sum / (trained_tokens + untrained.stats.tokens as f64).max(1.0);
+        let trained_tokens =
+            metrics.get(Metric::TokensTrained).unwrap_or(0.0) / f64::from(iterations);
+        let trained_sum = metrics
+            .get(Metric::Entropy)
+            .map_or(0.0, |entropy| entropy * trained_tokens);
+        let tokens = trained_tokens + untrained.stats.tokens as f64;
+        metrics.set(
+            Metric::Entropy,
+            (trained_sum + untrained.entropy) / tokens.max(1.0),
+        );
     }
 
     /// Runs `algorithm.iterations` optimizer updates on `sequences` and `imitated`, and records them.
@@ -310,12 +345,13 @@ impl LearnerRun {
         imitated: &[TrainingSequence],
         loss: &Loss,
         before: &Snapshot,
-        metrics: &mut StepMetrics,
+        metrics: &mut Metrics,
     ) -> Result<Vec<Arc<[f32]>>, LearnerError> {
         let train = &self.model.settings.train;
         let iterations = train.algorithm.iterations;
         let optimizer = train.optimizer(self.version.step);
-        metrics.lr = optimizer.lr();
+        metrics.set(Metric::Lr, optimizer.lr());
+        metrics.set(Metric::SecondsOptimizer, 0.0);
         self.trainer.options.gradient_filter = train.gradient_filter(self.version.step);
         let completions = count_weighted(sequences);
         let progress = &self.trainer.options.progress;
@@ -332,14 +368,19 @@ impl LearnerRun {
             }
             if !update.grad_norm.is_finite() {
                 self.skip(update.grad_norm, before)?;
-                metrics.skipped = true;
+                metrics.extend([
+                    (Metric::Skipped, 1.0),
+                    (Metric::TokensTrained, 0.0),
+                    (Metric::CompletionsTrained, 0.0),
+                ]);
                 return Ok(start_logprobs);
             }
             updates.push(update);
         }
 
         self.skipped = 0;
-        metrics.completions_trained = completions as u32;
+        metrics.set(Metric::Skipped, 0.0);
+        metrics.set(Metric::CompletionsTrained, completions as f64);
         add_means(metrics, &updates);
         Ok(start_logprobs)
     }
@@ -352,7 +393,7 @@ impl LearnerRun {
         imitated: &[TrainingSequence],
         loss: &Loss,
         optimizer: Optimizer,
-        metrics: &mut StepMetrics,
+        metrics: &mut Metrics,
     ) -> Result<Update, LearnerError> {
         let output = match self.accumulate_gradient(sequences, imitated, loss) {
             Ok(output) => output,
@@ -370,7 +411,7 @@ impl LearnerRun {
         let started = Instant::now();
         let grad_norm = match self.trainer.step(optimizer) {
             Ok(norm) => {
-                metrics.seconds_optimizer += started.elapsed().as_secs_f64();
+                metrics.add(Metric::SecondsOptimizer, started.elapsed().as_secs_f64());
                 norm
             }
             Err(TrainError::InfiniteGradient { norm }) => norm,
@@ -466,37 +507,46 @@ fn remember_log_probs(sequences: &mut [TrainingSequence], output: &ForwardOutput
     }
 }
 
-fn add_cost(metrics: &mut StepMetrics, output: &ForwardOutput) {
-    metrics.tokens_forwarded += output.rows;
-    metrics.seconds_forward += output.seconds_forward;
-    metrics.seconds_backward += output.seconds_backward;
+fn has_trained(metrics: &Metrics) -> bool {
+    metrics.get(Metric::TokensTrained) > Some(0.0)
+}
+
+fn add_cost(metrics: &mut Metrics, output: &ForwardOutput) {
+    metrics.add(Metric::TokensForwarded, output.rows as f64);
+    metrics.add(Metric::SecondsForward, output.seconds_forward);
+    metrics.add(Metric::SecondsBackward, output.seconds_backward);
 }
 
 /// Averages the metrics over a step's updates. The log-prob mismatch with the sampler is taken from
 /// the first update only, because later updates use an adapter that has already changed.
-fn add_means(metrics: &mut StepMetrics, updates: &[Update]) {
+fn add_means(metrics: &mut Metrics, updates: &[Update]) {
     let count = updates.len() as f64;
     let mut all = LossStats::default();
     let mut entropy = 0.0;
     for Update { output, grad_norm } in updates {
         all.add(&output.stats);
         entropy += output.entropy;
-        metrics.loss += output.stats.loss / count;
-        metrics.grad_norm += grad_norm / count;
+        metrics.add(Metric::Loss, output.stats.loss / count);
+        metrics.add(Metric::GradNorm, grad_norm / count);
     }
+    metrics.set(Metric::TokensTrained, all.tokens as f64);
+    if all.tokens == 0 {
+        return;
+    }
+
+    metrics.extend(all.metrics.results());
+    metrics.set(Metric::Entropy, all.per_token(entropy));
+    metrics.set(Metric::RatioMean, all.per_token(all.ratio));
+    metrics.set(Metric::EffectiveSampleShare, all.effective_share());
+    metrics.set(
+        Metric::CorrectedFraction,
+        all.per_token(all.corrected as f64),
+    );
     if let Some(first) = updates.first() {
         let stats = &first.output.stats;
-        metrics.logprob_diff_max = stats.diff_max;
-        metrics.logprob_diff_mean = stats.per_token(stats.diff);
+        metrics.set(Metric::LogprobDiffMax, stats.diff_max);
+        metrics.set(Metric::LogprobDiffMean, stats.per_token(stats.diff));
     }
-    metrics.kl += all.per_token(all.kl);
-    metrics.entropy = all.per_token(entropy);
-    metrics.ratio_mean = all.per_token(all.ratio);
-    metrics.ratio_max = all.ratio_max;
-    metrics.clip_fraction = all.per_token(all.clipped as f64);
-    metrics.effective_sample_share = all.effective_share();
-    metrics.corrected_fraction = all.per_token(all.corrected as f64);
-    metrics.tokens_trained = all.tokens;
 }
 
 #[cfg(test)]

@@ -187,6 +187,9 @@ fn compare_everywhere(settings: &str) -> Vec<Metrics> {
 
     let mut all = Vec::new();
     for (index, record) in records.iter().enumerate() {
+        let measured = tina_metrics::StepRecord::from(record.clone()).metrics;
+        assert_eq!(measured.check(), Ok(()));
+
         let metrics = recompute(&journal, record, settings);
         for (&name, &expected) in &metrics {
             let mut tag = format!("train/{}", name.replace('.', "/"));

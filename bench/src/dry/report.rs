@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use tina_eval::resources::{AssumedLengths, GpuRun, assumed_distribution};
 use tina_gpu_emulator::dry::{Interval, KernelTotals, Phase, Record};
-use tina_proto::v1::StepRecord;
+use tina_metrics::{Metric, StepRecord};
 use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use super::{
@@ -94,7 +94,10 @@ impl Report {
         let journal = JournalReader::open(&setup.config.run_dir().join(JOURNAL_FILE))?;
         let mut steps = journal.ok_or("the run has no journal")?.steps(skipped)?;
         steps.truncate(setup.measured_steps as usize);
-        let tokens: f64 = steps.iter().map(|step| step.completion_tokens_mean).sum();
+        let tokens: f64 = steps
+            .iter()
+            .map(|step| step.amount(Metric::CompletionTokensMean))
+            .sum();
 
         let step_seconds = window.interval.seconds() / window.steps;
         let run_hours = setup.config.run.steps as f64 * step_seconds / 3600.0;
@@ -151,17 +154,16 @@ fn forecast(setup: &Setup<'_>) -> Result<Option<ForecastReport>> {
 fn phase_seconds(steps: &[StepRecord]) -> BTreeMap<&'static str, f64> {
     let mut means = BTreeMap::new();
     for step in steps {
-        let learner = step.learner.unwrap_or_default();
         let phases = [
-            ("scoring", step.seconds_score),
-            ("update", learner.seconds_total),
-            ("optimiser", learner.seconds_optimizer),
-            ("publishing", learner.seconds_publish),
-            ("checkpoint", learner.seconds_checkpoint),
-            ("adapter_sync", step.seconds_sync),
+            ("scoring", Metric::SecondsScore),
+            ("update", Metric::LearnerSeconds),
+            ("optimiser", Metric::SecondsOptimizer),
+            ("publishing", Metric::SecondsPublish),
+            ("checkpoint", Metric::SecondsCheckpoint),
+            ("adapter_sync", Metric::SecondsSync),
         ];
-        for (name, seconds) in phases {
-            *means.entry(name).or_default() += seconds / steps.len() as f64;
+        for (name, metric) in phases {
+            *means.entry(name).or_default() += step.amount(metric) / steps.len() as f64;
         }
     }
     means

@@ -5,6 +5,8 @@ use tina_proto::v1::{Phase, RunStatus, WorkerState};
 use tina_run::{EndReason, StopCause};
 
 pub(crate) fn upgrade_status(mut status: RunStatus) -> RunStatus {
+    tina_run::upgrade_records(&mut status);
+
     for worker in &mut status.workers {
         if worker.state_code() == WorkerState::Unspecified {
             worker.set_state_code(state_from_text(&worker.state));

@@ -129,7 +129,7 @@ fn read_folder(folder: &Path) -> Result<RunStatus, Failure> {
 
 fn show(status: &RunStatus, format: Format) -> Result<(), Failure> {
     match format {
-        Format::Json => println!("{}", text::to_json(status)?),
+        Format::Json => println!("{}", text::to_json(status)),
         Format::Text => print!("{}", text::to_text(status)),
     }
     Ok(())

@@ -8,8 +8,9 @@ use std::{
 };
 
 use tina_eval::EvaluationPlan;
+use tina_metrics::wire;
 use tina_proto::v1;
-use tina_results::{advice::notes::has_completions, measure::Measure, words};
+use tina_results::{measure::Measure, words};
 
 use crate::terminal::{records, step_line};
 
@@ -131,7 +132,7 @@ impl Progress {
                 };
                 lines.push((
                     2 * record.step,
-                    step_line::format(record, status.steps, left),
+                    step_line::format(&record.clone().into(), status.steps, left),
                 ));
             }
         }
@@ -187,8 +188,12 @@ impl Progress {
     /// Returns a warning if sampling the completions of one training step will be slow, estimated
     /// from the speed of the last evaluation.
     fn step_time(&mut self, status: &v1::RunStatus) -> Option<String> {
-        let is_first = !status.tail.iter().any(has_completions);
-        if self.step_time_printed || !is_first || status.phase() != v1::Phase::Sampling {
+        if self.step_time_printed
+            || status.phase() != v1::Phase::Sampling
+            || wire::recent_steps(status)
+                .rev()
+                .any(|step| step.has_completions())
+        {
             return None;
         }
         let eval = status.evals.last()?;

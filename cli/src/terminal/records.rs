@@ -1,5 +1,6 @@
 //! Formats the records of steps and evaluations, and a run's phase, for the terminal.
 
+use tina_metrics::{Metric, StepRecord};
 use tina_proto::v1;
 use tina_results::{
     measure::Measure,
@@ -79,27 +80,27 @@ pub(crate) fn bottleneck(status: &v1::RunStatus) -> String {
 }
 
 /// Formats the duration of each phase of a step, which doesn't fit on the step's own line.
-pub(crate) fn step_timing(record: &v1::StepRecord) -> String {
+pub(crate) fn step_timing(record: &StepRecord) -> String {
     format!(
         "{GAP}sample {:.1} s, score {:.2} s, train {:.1} s, sync {:.2} s",
-        record.seconds_sample, record.seconds_score, record.seconds_learn, record.seconds_sync,
+        record.amount(Metric::SecondsSample),
+        record.amount(Metric::SecondsScore),
+        record.amount(Metric::SecondsLearn),
+        record.amount(Metric::SecondsSync),
     )
 }
 
 /// Formats the log-prob mismatch between the learner and the rollout workers, with the number of
 /// tokens compared.
-pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
-    match metrics.tokens_trained {
-        0 => "log-prob mismatch between learner and workers: - (no group had a learning signal)"
-            .to_owned(),
-        tokens if metrics.logprob_diff_max == 0.0 => {
-            format!("log-prob mismatch between learner and workers: none, over {tokens} tokens")
-        }
-        tokens => format!(
-            "log-prob mismatch between learner and workers: at most {:.2e}, over {tokens} tokens",
-            metrics.logprob_diff_max
-        ),
-    }
+pub(crate) fn log_prob_difference(record: &StepRecord) -> String {
+    let tokens = record.amount(Metric::TokensTrained);
+    let result = match record.get(Metric::LogprobDiffMax) {
+        None if tokens == 0.0 => "- (no group had a learning signal)".to_owned(),
+        None => "- (SFT doesn't compare them)".to_owned(),
+        Some(0.0) => format!("none, over {tokens} tokens"),
+        Some(largest) => format!("at most {largest:.2e}, over {tokens} tokens"),
+    };
+    format!("log-prob mismatch between learner and workers: {result}")
 }
 
 /// Formats the line for an evaluation during training, and one for each of its suites.
@@ -191,6 +192,7 @@ mod tests {
         let record = v1::EvalRecord {
             problems: 4,
             not_judged: 4,
+            unscored_share: 1.0,
             ..Default::default()
         };
         let line = evaluation(&record, Measure::default());
@@ -227,6 +229,11 @@ mod tests {
             "86400.0 s",
         ];
         assert_fits(&evaluation(&record, Measure::default()), &fields);
+        record.reward_range = Some(v1::RewardRange {
+            graded: true,
+            states_correctness: true,
+            ..Default::default()
+        });
         record.reward = Some(Default::default());
         let measure = Measure::from_evals([&record]);
         assert_fits(&evaluation(&record, measure), &["100.0 % correct"]);
@@ -241,11 +248,12 @@ mod tests {
 
     #[test]
     fn log_prob_mismatch_includes_the_token_count() {
-        let mut metrics = v1::StepMetrics::default();
-        assert!(log_prob_difference(&metrics).contains(": - ("));
-        (metrics.tokens_trained, metrics.logprob_diff_max) = (12, 0.0025);
+        let mut record = StepRecord::default();
+        assert!(log_prob_difference(&record).contains(": - ("));
+        record.metrics.set(Metric::TokensTrained, 12.0);
+        record.metrics.set(Metric::LogprobDiffMax, 0.0025);
         assert_eq!(
-            log_prob_difference(&metrics),
+            log_prob_difference(&record),
             "log-prob mismatch between learner and workers: at most 2.50e-3, over 12 tokens"
         );
     }

@@ -1,10 +1,8 @@
 //! Formats a training step as one line.
 
-use tina_proto::v1;
+use tina_metrics::{Metric, StepRecord, Unit};
 use tina_results::{
-    advice::notes::{has_completions, percent},
     measure::{format_rewards, reward_decimals},
-    unmeasured::MainMetrics,
     unscored::scored_mean,
     words::cost,
 };
@@ -21,7 +19,7 @@ enum Priority {
 }
 
 /// Formats a step for standard output. A file or a pipe gets all fields, and a terminal those that fit.
-pub(crate) fn format(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> String {
+pub(crate) fn format(record: &StepRecord, steps: u64, remaining_seconds: f64) -> String {
     let columns = terminal_columns().unwrap_or(usize::MAX);
     fit(fields(record, steps, remaining_seconds), columns)
 }
@@ -50,47 +48,48 @@ fn fit(mut fields: Vec<(Priority, String)>, columns: usize) -> String {
     }
 }
 
-fn fields(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> Vec<(Priority, String)> {
+fn fields(record: &StepRecord, steps: u64, remaining_seconds: f64) -> Vec<(Priority, String)> {
     use Priority::{Detail, Main, Repeated};
 
-    let metrics = MainMetrics::new(record);
     let width = steps.to_string().len();
     let mut fields = vec![(Main, format!("step {:>width$}/{steps}", record.step))];
-    if !has_completions(record) {
-        let held_out_loss = record.learner.and_then(|learner| learner.held_out_loss);
+    let reward = record
+        .get(Metric::RewardMean)
+        .zip(record.get(Metric::RewardStd));
+    if !record.has_completions() {
         fields.push((Main, "SFT".to_owned()));
-        fields.push((Main, labeled("loss", metrics.loss, 3)));
-        fields.push((Main, labeled("held-out loss", held_out_loss, 3)));
-    } else if let Some(mean) = metrics.reward_mean {
-        let [mean, deviation] = format_rewards([mean, record.reward_std]);
+        fields.push((Main, labeled(record, Metric::Loss, 3)));
+        fields.push((Main, labeled(record, Metric::HeldOutLoss, 3)));
+    } else if let Some((mean, deviation)) = reward {
+        let [mean, deviation] = format_rewards([mean, deviation]);
         fields.push((Main, format!("reward {mean} ± {deviation}")));
     } else {
         fields.push((Main, "unscored".to_owned()));
     }
 
     // A teacher gives a signal even if all rewards are equal.
-    if let (Some(share), None) = (metrics.groups_without_signal, metrics.teacher_kl) {
-        fields.push((Main, format!("no signal {}", percent(share))));
+    if record.get(Metric::TeacherKl).is_none() {
+        fields.push((Main, labeled(record, Metric::GroupsWithoutSignal, 0)));
     }
-    fields.push((Main, labeled("teacher KL", metrics.teacher_kl, 3)));
-    fields.push((Main, labeled("entropy", metrics.entropy, 2)));
-    fields.push((Main, labeled("KL", metrics.kl, 4)));
-    fields.push((Detail, labeled("length", metrics.completion_tokens_mean, 1)));
-    if record.truncated_share > 0.0 {
-        fields.push((
-            Main,
-            format!("truncated {}", percent(record.truncated_share)),
-        ));
+    fields.push((Main, labeled(record, Metric::TeacherKl, 3)));
+    fields.push((Main, labeled(record, Metric::Entropy, 2)));
+    fields.push((Main, labeled(record, Metric::Kl, 4)));
+    fields.push((Detail, labeled(record, Metric::CompletionTokensMean, 1)));
+    if record.get(Metric::TruncatedShare) > Some(0.0) {
+        fields.push((Main, labeled(record, Metric::TruncatedShare, 0)));
     }
-    if record.groups_resampled > 0 {
-        fields.push((Detail, format!("resampled {}", record.groups_resampled)));
+    if record.get(Metric::GroupsResampled) > Some(0.0) {
+        fields.push((Detail, labeled(record, Metric::GroupsResampled, 0)));
     }
 
-    if let Some(rate) = metrics.tokens_per_second {
+    if let Some(rate) = record.get(Metric::TokensPerSecond) {
         fields.push((Repeated, format!("{rate:.0} tok/s")));
     }
-    fields.push((Detail, format!("{:.1} s", record.seconds_total)));
-    fields.push((Repeated, cost("", record.cost_usd)));
+    fields.push((
+        Detail,
+        format!("{:.1} s", record.amount(Metric::SecondsTotal)),
+    ));
+    fields.push((Repeated, cost("", record.amount(Metric::CostUsd))));
     fields.push((Repeated, time_left("", remaining_seconds)));
 
     let mut rewards = reward_fields(record);
@@ -101,15 +100,25 @@ fn fields(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> Vec<(P
     fields
 }
 
-fn labeled(label: &str, value: Option<f64>, decimals: usize) -> String {
-    value.map_or_else(String::new, |value| format!("{label} {value:.decimals$}"))
+/// Formats a metric after its label, or returns an empty string if it wasn't measured.
+fn labeled(record: &StepRecord, metric: Metric, decimals: usize) -> String {
+    let Some(value) = record.get(metric) else {
+        return String::new();
+    };
+    let declaration = metric.declaration();
+    let label = declaration.log.unwrap_or(declaration.name);
+    match declaration.unit {
+        Unit::Fraction => format!("{label} {:.decimals$} %", 100.0 * value),
+        _ => format!("{label} {value:.decimals$}"),
+    }
 }
 
 /// Returns one text field for each reward function, or an empty list if the fields would only
 /// repeat the step's mean reward.
-fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
+fn reward_fields(record: &StepRecord) -> Vec<String> {
     if let [only] = record.rewards.as_slice()
-        && (only.mean - record.reward_mean).abs() < 1e-6
+        && let Some(mean) = record.get(Metric::RewardMean)
+        && (only.mean - mean).abs() < 1e-6
         && only.not_judged == 0
     {
         return Vec::new();
@@ -131,10 +140,13 @@ fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use tina_metrics::Metrics;
+    use tina_proto::v1;
+
     use super::*;
     use crate::terminal::records::step_timing;
 
-    fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> String {
+    fn step(record: &StepRecord, steps: u64, remaining_seconds: f64) -> String {
         fit(fields(record, steps, remaining_seconds), usize::MAX)
     }
 
@@ -146,20 +158,22 @@ mod tests {
             not_judged,
             ..Default::default()
         };
-        let mut record = v1::StepRecord {
+        let mut record = StepRecord {
+            metrics: Metrics::from([
+                (Metric::SecondsTotal, 7.62),
+                (Metric::RewardMean, 0.125),
+                (Metric::RewardStd, 0.331),
+                (Metric::GroupsWithoutSignal, 0.375),
+                (Metric::CompletionTokensMean, 22.9),
+                (Metric::TokensPerSecond, 411.6),
+                (Metric::SecondsSample, 3.56),
+                (Metric::SecondsScore, 0.004),
+                (Metric::SecondsLearn, 4.0),
+                (Metric::SecondsSync, 0.051),
+                (Metric::CostUsd, 0.0012),
+            ]),
             step: 3,
-            seconds_total: 7.62,
-            reward_mean: 0.125,
-            reward_std: 0.331,
             rewards: vec![reward("numeric", 0.125, 2), reward("format", 1.0, 0)],
-            groups_without_signal: 0.375,
-            completion_tokens_mean: 22.9,
-            tokens_per_second: 411.6,
-            seconds_sample: 3.56,
-            seconds_score: 0.004,
-            seconds_learn: 4.0,
-            seconds_sync: 0.051,
-            cost_usd: 0.0012,
             ..Default::default()
         };
         assert_eq!(
@@ -173,13 +187,9 @@ mod tests {
         );
         record.rewards = vec![reward("numeric", 0.125, 0)];
         assert!(step(&record, 30, 130.0).ends_with("left"));
-        let examples = v1::StepRecord {
+        let examples = StepRecord {
+            metrics: Metrics::from([(Metric::SecondsTotal, 2.5), (Metric::Loss, 0.5123)]),
             step: 1,
-            seconds_total: 2.5,
-            learner: Some(v1::StepMetrics {
-                loss: 0.5123,
-                ..Default::default()
-            }),
             ..Default::default()
         };
         assert_eq!(step(&examples, 9, 0.0), "step 1/9  SFT  loss 0.512  2.5 s");
@@ -187,8 +197,11 @@ mod tests {
 
     #[test]
     fn what_was_not_scored_has_no_figure() {
-        let record = v1::StepRecord {
-            unscored_share: 1.0,
+        let record = StepRecord {
+            metrics: Metrics::from([
+                (Metric::UnscoredShare, 1.0),
+                (Metric::GroupsWithoutSignal, 1.0),
+            ]),
             rewards: vec![v1::RewardRecord {
                 name: "python".into(),
                 not_judged: 8,
@@ -210,16 +223,18 @@ mod tests {
             not_judged: 65_536,
             ..Default::default()
         };
-        let mut record = v1::StepRecord {
+        let mut record = StepRecord {
+            metrics: Metrics::from([
+                (Metric::RewardMean, -1000.0),
+                (Metric::RewardStd, 1000.0),
+                (Metric::GroupsWithoutSignal, 1.0),
+                (Metric::CompletionTokensMean, 131_072.0),
+                (Metric::TokensPerSecond, 1e6),
+                (Metric::SecondsTotal, 86_400.0),
+                (Metric::CostUsd, 12_345.0),
+            ]),
             step: 1_000_000,
-            reward_mean: -1000.0,
-            reward_std: 1000.0,
             rewards: [10, 20, 30, 40, 250].map(reward).to_vec(),
-            groups_without_signal: 1.0,
-            completion_tokens_mean: 131_072.0,
-            tokens_per_second: 1e6,
-            seconds_total: 86_400.0,
-            cost_usd: 12_345.0,
             ..Default::default()
         };
         for columns in 20..600 {
@@ -228,13 +243,13 @@ mod tests {
         }
 
         record.step = 100;
-        (record.reward_mean, record.reward_std) = (0.5, 0.5);
-        record.truncated_share = 0.6;
-        record.learner = Some(v1::StepMetrics {
-            entropy: 0.8,
-            kl: 0.002,
-            ..Default::default()
-        });
+        record.metrics.extend([
+            (Metric::RewardMean, 0.5),
+            (Metric::RewardStd, 0.5),
+            (Metric::TruncatedShare, 0.6),
+            (Metric::Entropy, 0.8),
+            (Metric::Kl, 0.002),
+        ]);
         assert_eq!(
             fit(fields(&record, 500, 36e6), 100),
             "step 100/500  reward 0.500 ± 0.500  no signal 100 %  entropy 0.80  KL 0.0020  truncated 60 %"

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 use tina_results::statistics::Estimate;
 use tina_run::EndReason;
@@ -23,7 +24,7 @@ pub enum RunEvent {
     PassRateBound(SocketAddr),
     /// The status of the evaluation that measures `data.pass_rate` before the run starts.
     PassRateStatus(Arc<v1::RunStatus>),
-    Step(Box<v1::StepRecord>),
+    Step(Box<StepRecord>),
     Eval(Box<v1::EvalRecord>),
     Note(String),
 }

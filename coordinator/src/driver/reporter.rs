@@ -5,20 +5,18 @@ use std::{mem::replace, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_data::Prompt;
+use tina_metrics::{Metric, StepRecord};
 use tina_proto::v1::{self, Phase};
 use tina_records::{
     add_evaluation,
     step::{StepContext, step_record},
 };
 use tina_results::{
-    advice::{
-        caveats,
-        notes::{LOOK_BACK, has_completions},
-    },
+    advice::{caveats, notes::LOOK_BACK},
     measure::{Measure, format_rewards},
     suites,
     summary::{accuracy_of, comparable, reward_of, since_last_change},
-    unscored::{is_unscored_eval, is_unscored_step},
+    unscored::is_unscored_eval,
 };
 use tina_run::{
     EndReason,
@@ -57,7 +55,7 @@ pub(super) struct Reporter {
     events: UnboundedSender<RunEvent>,
     trackers: Trackers,
     /// The most recent steps, oldest first.
-    tail: Vec<v1::StepRecord>,
+    tail: Vec<StepRecord>,
     evals: Vec<v1::EvalRecord>,
     /// The number of prompts in `eval.suites`.
     suite_prompts: usize,
@@ -174,8 +172,8 @@ impl Reporter {
         prompts: &[Arc<Prompt>],
         scheduler: &Scheduler,
     ) {
-        self.counters.tokens_sampled += done.record.tokens_sampled;
-        self.counters.tokens_trained += done.record.learner.map_or(0, |done| done.tokens_trained);
+        self.counters.tokens_sampled += done.record.amount(Metric::TokensSampled) as u64;
+        self.counters.tokens_trained += done.record.amount(Metric::TokensTrained) as u64;
         let counters = self.counters(scheduler);
         let before = replace(&mut self.at_last_step, counters);
         let trained = since_last_change(&self.tail).last().map(Measure::from_step);
@@ -198,7 +196,7 @@ impl Reporter {
         }
         self.tail.push(record.clone());
         self.send(RunEvent::Step(Box::new(record.clone())));
-        let stored = Box::new(v1::StepRecord { timeline, ..record });
+        let stored = Box::new(StepRecord { timeline, ..record });
         self.shared
             .journal
             .write(JournalWrite::Step(stored, counters));
@@ -277,7 +275,7 @@ impl Reporter {
         let seconds: Vec<f64> = self
             .tail
             .iter()
-            .map(|record| record.seconds_total)
+            .map(|record| record.amount(Metric::SecondsTotal))
             .collect();
         typical_step_seconds(&seconds, self.config.algorithm.max_staleness)
     }
@@ -414,7 +412,7 @@ impl Reporter {
             held_out_loss: self
                 .tail
                 .last()
-                .and_then(|record| record.learner?.held_out_loss),
+                .and_then(|record| record.get(Metric::HeldOutLoss)),
             steps,
             planned_steps: self.config.run.steps,
             seconds: counters.elapsed_seconds,
@@ -443,20 +441,23 @@ fn typical_step_seconds(seconds: &[f64], max_staleness: u64) -> f64 {
         .map_or(0.0, |sum| sum / in_flight as f64)
 }
 
-fn log_step(record: &v1::StepRecord) {
-    let length = record.completion_tokens_mean;
-    let result = if is_unscored_step(record) {
-        format!("unscored, length {length:.1}")
-    } else if has_completions(record) {
-        let [reward] = format_rewards([record.reward_mean]);
-        format!("reward {reward}, length {length:.1}")
-    } else {
-        format!("SFT loss {:.3}", record.learner.unwrap_or_default().loss)
+fn log_step(record: &StepRecord) {
+    let length = record.get(Metric::CompletionTokensMean);
+    let result = match (length, record.get(Metric::RewardMean)) {
+        (Some(length), Some(reward)) => {
+            let [reward] = format_rewards([reward]);
+            format!("reward {reward}, length {length:.1}")
+        }
+        (Some(length), None) => format!("unscored, length {length:.1}"),
+        (None, _) => match record.get(Metric::Loss) {
+            Some(loss) => format!("SFT loss {loss:.3}"),
+            None => "SFT".to_owned(),
+        },
     };
     tracing::info!(
         "step {}: {result}, {:.1} s",
         record.step,
-        record.seconds_total
+        record.amount(Metric::SecondsTotal)
     );
 }
 

@@ -4,6 +4,7 @@ use tina_base::{
     GroupId, Purpose, RoundId,
     build::{OtherBuild, check_build},
 };
+use tina_metrics::{InvalidMetric, wire};
 use tina_net::gpu_link;
 use tina_proto::v1;
 use tina_results::{Completion, InvalidCompletion, LOGPROB_SLACK};
@@ -42,8 +43,8 @@ pub enum MessageError {
     TextTooLong { what: &'static str, bytes: usize },
     #[error("the reported {what} is {value}, but must be finite and not negative")]
     InvalidAmount { what: &'static str, value: f64 },
-    #[error("the step's {what} is {value}")]
-    NonFiniteMetric { what: &'static str, value: f64 },
+    #[error(transparent)]
+    Metric(#[from] InvalidMetric),
 }
 
 /// Why a completion is invalid. The message completes the sentence "it sent a completion ...".
@@ -191,7 +192,7 @@ impl Limits {
         if !result.apart.iter().all(fine) {
             return Err(MessageError::ForeignLogprobs);
         }
-        result.metrics.as_ref().map_or(Ok(()), check_metrics)
+        Ok(wire::check_learner_metrics(result)?)
     }
 
     fn check_probe(&self, logprobs: &[f32]) -> Result<(), MessageError> {
@@ -255,35 +256,6 @@ fn check_amounts(amounts: &[(&'static str, f64)]) -> Result<(), MessageError> {
         }
     }
     Ok(())
-}
-
-fn check_metrics(m: &v1::StepMetrics) -> Result<(), MessageError> {
-    let signed = [("loss", m.loss), ("KL", m.kl), ("entropy", m.entropy)];
-    for (what, value) in signed {
-        if !value.is_finite() {
-            return Err(MessageError::NonFiniteMetric { what, value });
-        }
-    }
-    check_amounts(&[
-        ("gradient norm", m.grad_norm),
-        ("learning rate", m.lr),
-        ("entropy coefficient", m.entropy_coef),
-        ("held-out loss", m.held_out_loss.unwrap_or(0.0)),
-        ("mean ratio", m.ratio_mean),
-        ("largest ratio", m.ratio_max),
-        ("clip fraction", m.clip_fraction),
-        ("largest log-prob difference", m.logprob_diff_max),
-        ("mean log-prob difference", m.logprob_diff_mean),
-        ("effective sample fraction", m.effective_sample_share),
-        ("importance-corrected fraction", m.corrected_fraction),
-        ("mean staleness", m.staleness_mean),
-        ("forward time", m.seconds_forward),
-        ("backward time", m.seconds_backward),
-        ("optimizer time", m.seconds_optimizer),
-        ("publishing time", m.seconds_publish),
-        ("checkpointing time", m.seconds_checkpoint),
-        ("time", m.seconds_total),
-    ])
 }
 
 #[cfg(test)]
@@ -436,16 +408,23 @@ mod tests {
         fn metrics(result: &mut v1::StepResult) -> &mut v1::StepMetrics {
             result.metrics.as_mut().unwrap()
         }
-        let cases: [(Spoil, &str); 6] = [
+        let cases: [(Spoil, &str); 7] = [
             (|r| r.probe_logprobs[1] = f32::NAN, "probe is NaN"),
             (|r| r.probe_logprobs[1] = f32::NEG_INFINITY, "probe is -inf"),
             (|r| r.probe_logprobs.push(0.0), "4 log-probs"),
             (|r| metrics(r).loss = f64::NAN, "loss is NaN"),
             (
                 |r| metrics(r).grad_norm = f64::INFINITY,
-                "gradient norm is inf",
+                "learner.grad_norm is inf",
             ),
-            (|r| metrics(r).seconds_total = -1.0, "time is -1"),
+            (
+                |r| metrics(r).seconds_total = -1.0,
+                "learner.seconds_total is -1",
+            ),
+            (
+                |r| metrics(r).teacher_kl = f64::NAN,
+                "learner.teacher_kl is NaN",
+            ),
         ];
         for (spoil, words) in cases {
             let mut spoilt = result();

@@ -3,11 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use tina_base::threads;
+use tina_metrics::{Metric, wire};
 use tina_proto::v1::{
     self, ControlReply, ControlRequest, RunStatus, StatusRequest, WatchStatusRequest, WorkerState,
     control_server, status_server,
 };
-use tina_results::{summary::comparable, unmeasured::MainMetrics, unscored::is_unscored_eval};
+use tina_results::{summary::comparable, unscored::is_unscored_eval};
 use tina_run::EndReason;
 use tokio::{
     sync::{mpsc, watch},
@@ -72,16 +73,16 @@ fn reply(status: &RunStatus, request: StatusRequest) -> RunStatus {
 }
 
 fn summary(status: &RunStatus) -> v1::StatusSummary {
-    let step = status.tail.last().map(MainMetrics::new).unwrap_or_default();
+    let step = wire::recent_steps(status).next_back().unwrap_or_default();
     let mut summary = v1::StatusSummary {
-        reward_mean: step.reward_mean,
-        groups_without_signal: step.groups_without_signal,
-        completion_tokens_mean: step.completion_tokens_mean,
-        truncated_share: step.truncated_share,
-        tokens_per_second: step.tokens_per_second,
-        loss: step.loss,
-        entropy: step.entropy,
-        kl: step.kl,
+        reward_mean: step.get(Metric::RewardMean),
+        groups_without_signal: step.get(Metric::GroupsWithoutSignal),
+        completion_tokens_mean: step.get(Metric::CompletionTokensMean),
+        truncated_share: step.get(Metric::TruncatedShare),
+        tokens_per_second: step.get(Metric::TokensPerSecond),
+        loss: step.get(Metric::Loss),
+        entropy: step.get(Metric::Entropy),
+        kl: step.get(Metric::Kl),
         ..Default::default()
     };
 

@@ -20,6 +20,10 @@ pub struct Derived {
 }
 
 impl AlgorithmSection {
+    pub fn explores(&self) -> bool {
+        self.self_imitation > 0.0 || self.entropy_bonus > 0.0
+    }
+
     /// Returns the correction for off-policy tokens. Stale samples need one, or else clipping would
     /// count the updates since they were sampled against the present one.
     pub fn importance(&self) -> Importance {

@@ -430,7 +430,7 @@ impl RunConfig {
 
     /// Whether self-imitation or the entropy bonus is on.
     pub fn explores(&self) -> bool {
-        self.algorithm.self_imitation > 0.0 || self.algorithm.entropy_bonus > 0.0
+        self.algorithm.explores()
     }
 
     /// Whether on-policy distillation is enabled.

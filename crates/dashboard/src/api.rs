@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tina_base::RoundId;
 use tina_config::{RunConfig, differing_settings, documented_key};
+use tina_metrics::json;
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
 use tina_reply::ReplyFormat;
@@ -24,7 +25,7 @@ use tina_results::{
     suites::{held_out_groups, suite_groups},
     summary::best_step,
     task_metrics,
-    unscored::{blank_eval, blank_step, is_unscored_eval},
+    unscored::is_unscored_eval,
 };
 use tina_run::open::Origin;
 use tina_run::{
@@ -298,7 +299,7 @@ impl Runs {
         let done = reader.steps_done()?;
         let end = run.end()?;
         let mut steps = reader.steps(after.min(done.saturating_sub(LOOK_BACK as u64)))?;
-        let mut evals = reader.evals()?;
+        let evals = reader.evals()?;
         let counters = reader.counters()?;
         let notes = run.notes(end.as_ref(), done, &steps, &evals);
         let turn = notes::transition(&steps, config);
@@ -309,8 +310,6 @@ impl Runs {
         );
         let (measure, best) = (Measure::for_run(&evals), best_step(&evals));
         steps.retain(|step| step.step > after);
-        steps.iter_mut().for_each(blank_step);
-        evals.iter_mut().for_each(blank_eval);
         let run_id = reader.run_id()?;
         let now = self.now.as_ref().map(|now| now.borrow().clone());
         let now = now.filter(|now| run.is_described_by(now, &run_id));
@@ -332,8 +331,8 @@ impl Runs {
             "rollout_wait_seconds": counters.rollout_wait_seconds,
             "phases": counters.phases,
             "bottleneck": bottleneck,
-            "steps": steps,
-            "evals": evals,
+            "steps": Value::from_iter(steps.iter().map(json::step)),
+            "evals": Value::from_iter(evals.iter().map(json::eval)),
             "best": best,
             "measure": measure,
             "has_accuracy": measure.has_accuracy(),
@@ -368,7 +367,7 @@ impl Runs {
 
 /// Adds an evaluation's accuracy per label and per dataset, and the metrics of its task.
 fn add_details(answer: &mut Value, eval: &v1::EvalRecord, measure: Measure) {
-    if measure.has_accuracy() {
+    if measure.has_accuracy() && !is_unscored_eval(eval) {
         if let Some(labels) = labels_text(&eval.labels) {
             answer["labels"] = labels.into();
         }
@@ -433,7 +432,7 @@ impl OpenRun {
         &self,
         end: Option<&EndReason>,
         done: u64,
-        steps: &[v1::StepRecord],
+        steps: &[tina_metrics::StepRecord],
         evals: &[v1::EvalRecord],
     ) -> Vec<String> {
         let config = self.config.as_ref();

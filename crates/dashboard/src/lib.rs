@@ -27,8 +27,10 @@ use std::{io, path::PathBuf};
 
 pub use api::{ModelApi, RunListEntry, Runs};
 pub use saved::save;
+use serde_json::{Value, json};
 pub use server::{router, serve, serve_with_routes};
 pub use timeline::trace;
+use tina_metrics::Metric;
 use tina_model_files::ModelError;
 use tina_run::journal::JournalError;
 
@@ -91,10 +93,29 @@ const SCRIPTS: &str = concat!(
 /// Builds the HTML document. `responses` is a JSON object that maps paths to API responses, for a
 /// dashboard that works without a server.
 fn document(responses: Option<&str>) -> String {
-    // Escaping `<` keeps text in the responses from closing the script element.
-    let responses = responses.map_or_else(String::new, |json| {
-        let json = json.replace('<', "\\u003c");
-        format!("<script type=\"application/json\" id=\"saved\">{json}</script>\n")
+    let declarations = json_element("metrics", &declarations().to_string());
+    let responses = responses.map_or_else(String::new, |json| json_element("saved", json));
+    [HEAD, &declarations, &responses, SCRIPTS].concat()
+}
+
+fn json_element(id: &str, json: &str) -> String {
+    // Escaping `<` keeps text in the JSON from closing the script element.
+    let json = json.replace('<', "\\u003c");
+    format!("<script type=\"application/json\" id=\"{id}\">{json}</script>\n")
+}
+
+/// Returns what `web/metrics.js` needs to know about each metric.
+fn declarations() -> Value {
+    let declarations = Metric::ALL.map(|metric| {
+        let declaration = metric.declaration();
+        json!({
+            "field": declaration.name,
+            "title": declaration.title,
+            "chart": declaration.chart,
+            "unit": declaration.unit.label(),
+            "help": metric.summary(),
+            "tracker": metric.tracker_name(),
+        })
     });
-    [HEAD, &responses, SCRIPTS].concat()
+    Value::from_iter(declarations)
 }

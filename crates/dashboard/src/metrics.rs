@@ -2,13 +2,14 @@
 
 use std::fmt::Write as _;
 
+use tina_metrics::{Metric, Source, wire};
 use tina_proto::v1::{Phase, RunStatus, WorkerState, WorkerStatus};
-use tina_results::{unmeasured::MainMetrics, unscored::is_unscored_eval};
+use tina_results::unscored::is_unscored_eval;
 
 pub(crate) fn text(status: &RunStatus) -> String {
     let mut out = Exposition::default();
     add_progress(&mut out, status);
-    add_last_step(&mut out, status);
+    add_latest_metrics(&mut out, status);
     add_workers(&mut out, status);
     add_worker_load(&mut out, &status.workers);
     out.text
@@ -81,58 +82,29 @@ fn remaining_seconds(status: &RunStatus) -> f64 {
     }
 }
 
-fn add_last_step(out: &mut Exposition, status: &RunStatus) {
-    let step = status.tail.last().map(MainMetrics::new).unwrap_or_default();
-    let eval = status.evals.last().filter(|eval| !is_unscored_eval(eval));
-    let accuracy = eval.map_or(f64::NAN, |eval| eval.accuracy);
-    let reward = eval.and_then(|eval| eval.reward);
-    out.metric(
-        "reward_mean",
-        "Mean reward of the last step.",
-        step.reward_mean.unwrap_or(f64::NAN),
-    );
-    out.metric(
-        "accuracy_ratio",
-        "Held-out accuracy at the last evaluation.",
-        accuracy,
-    );
+/// Adds the metrics of the last step and of the last evaluation. An absent one is NaN.
+fn add_latest_metrics(out: &mut Exposition, status: &RunStatus) {
+    let step = wire::recent_steps(status).next_back().unwrap_or_default();
+    let eval = status.evals.last();
+    let evaluated = eval.map(wire::eval_metrics).unwrap_or_default();
+    for metric in Metric::ALL {
+        let value = match metric.source() {
+            Source::Coordinator | Source::Learner => step.get(metric),
+            Source::Evaluation => evaluated.get(metric),
+        };
+        out.metric(
+            &metric.prometheus_name(),
+            &metric.summary(),
+            value.unwrap_or(f64::NAN),
+        );
+    }
+
+    let scored = eval.filter(|eval| !is_unscored_eval(eval));
+    let reward = scored.map(|eval| eval.reward.map_or(eval.accuracy, |reward| reward.mean));
     out.metric(
         "held_out_reward",
         "Mean held-out reward at the last evaluation, which is the accuracy if rewards are 0 or 1.",
-        reward.map_or(accuracy, |reward| reward.mean),
-    );
-    out.metric(
-        "groups_without_signal_ratio",
-        "Fraction of the last step's groups whose rewards were all equal.",
-        step.groups_without_signal.unwrap_or(f64::NAN),
-    );
-    out.metric(
-        "completion_tokens_mean",
-        "Mean completion length of the last step.",
-        step.completion_tokens_mean.unwrap_or(f64::NAN),
-    );
-    out.metric(
-        "truncated_ratio",
-        "Fraction of the last step's completions that hit the token limit.",
-        step.truncated_share.unwrap_or(f64::NAN),
-    );
-    out.metric(
-        "entropy_nats",
-        "Mean entropy per token.",
-        step.entropy.unwrap_or(f64::NAN),
-    );
-    out.metric(
-        "kl_nats",
-        "KL divergence from the reference model, per token.",
-        step.kl.unwrap_or(f64::NAN),
-    );
-    out.metric(
-        "step_seconds",
-        "Duration of the last step.",
-        status
-            .tail
-            .last()
-            .map_or(f64::NAN, |step| step.seconds_total),
+        reward.unwrap_or(f64::NAN),
     );
 }
 
@@ -222,13 +194,13 @@ fn add_worker_load(out: &mut Exposition, workers: &[WorkerStatus]) {
 struct Exposition {
     text: String,
     /// The name of the metric family that is currently being written.
-    name: &'static str,
+    name: String,
 }
 
 impl Exposition {
     /// Starts a metric family. It is a counter if its name ends in `_total`, and a gauge otherwise.
-    fn family(&mut self, name: &'static str, help: &str) {
-        self.name = name;
+    fn family(&mut self, name: &str, help: &str) {
+        name.clone_into(&mut self.name);
         let kind = if name.ends_with("_total") {
             "counter"
         } else {
@@ -239,7 +211,7 @@ impl Exposition {
     }
 
     /// Writes a family that has one sample and no labels.
-    fn metric(&mut self, name: &'static str, help: &str, value: f64) {
+    fn metric(&mut self, name: &str, help: &str, value: f64) {
         self.family(name, help);
         let _ = writeln!(self.text, "tina_{name} {value}");
     }

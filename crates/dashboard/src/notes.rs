@@ -2,7 +2,7 @@
 //! how the run ended, and where its training curves have turning points.
 
 use tina_config::RunConfig;
-use tina_proto::v1::StepRecord;
+use tina_metrics::{Metric, StepRecord};
 use tina_results::advice::notes::reward_mean;
 use tina_run::{EndReason, RunLifecycle, StopCause};
 
@@ -54,7 +54,7 @@ pub(crate) fn transition(steps: &[StepRecord], config: Option<&RunConfig>) -> Op
         let of_step = |step: &StepRecord| reward_mean(step, &format.name).unwrap_or(f64::NAN);
         turning_point::find(&curve(&of_step), Extremum::Peak)
     });
-    let length = curve(&|step| step.completion_tokens_mean);
+    let length = curve(&|step| step.get(Metric::CompletionTokensMean).unwrap_or(f64::NAN));
     let trough = turning_point::find(&length, Extremum::Trough);
     Some(match (peak, trough) {
         (Some(peak), Some(trough)) => format!(

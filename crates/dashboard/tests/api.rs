@@ -5,6 +5,7 @@ use std::{fs, time::Duration};
 use serde_json::Value;
 use tina_base::RoundId;
 use tina_dashboard::{DashboardError, Runs, save};
+use tina_metrics::Metric;
 use tina_proto::v1;
 use tina_run::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
@@ -174,10 +175,10 @@ async fn notes_on_episodes_name_the_keys_of_their_environment() {
         let run = FakeRun::begin_environment((1, 4));
         for step in 1..=4 {
             run.record(step, |record| {
-                record.groups_without_signal = 1.0;
-                record.groups_all_wrong = Some(1.0);
-                record.accuracy = Some(0.0);
-                record.truncated_share = truncated_share;
+                record.metrics.set(Metric::GroupsWithoutSignal, 1.0);
+                record.metrics.set(Metric::GroupsAllWrong, Some(1.0));
+                record.metrics.set(Metric::Accuracy, Some(0.0));
+                record.metrics.set(Metric::TruncatedShare, truncated_share);
                 record.rewards[0].not_judged = 2;
             });
         }
@@ -244,11 +245,8 @@ async fn a_killed_run_is_known_by_its_silence_however_often_it_is_looked_at() {
 async fn non_finite_metrics_and_a_missing_config_are_reported_as_null() {
     let run = FakeRun::begin((1, 2));
     run.record(1, |record| {
-        record.reward_mean = f64::NAN;
-        record.learner = Some(v1::StepMetrics {
-            grad_norm: f64::INFINITY,
-            ..Default::default()
-        });
+        record.metrics.set(Metric::RewardMean, f64::NAN);
+        record.metrics.set(Metric::GradNorm, f64::INFINITY);
     });
     let folder = run.end().await;
     fs::remove_file(folder.path().join(CONFIG_FILE)).unwrap();
@@ -270,10 +268,10 @@ async fn run_warnings_and_the_bottleneck_are_reported_as_sentences() {
     let run = FakeRun::begin((1, 4));
     for step in 1..=25 {
         run.record(step, |record| {
-            record.groups_without_signal = 0.87;
-            record.truncated_share = 0.5;
+            record.metrics.set(Metric::GroupsWithoutSignal, 0.87);
+            record.metrics.set(Metric::TruncatedShare, 0.5);
             record.rewards[1].not_judged = 4;
-            record.learner.as_mut().unwrap().skipped = step == 22;
+            record.metrics.set(Metric::Skipped, f64::from(step == 22));
             record.phases = Some(v1::PhaseTimes {
                 sample: 9.0,
                 train: 1.0,

@@ -8,6 +8,7 @@ use std::{
 
 use tina_config::RunConfig;
 use tina_dashboard::{ModelApi, Runs, save, serve};
+use tina_metrics::Metric;
 use tina_net::listener::ListenOptions;
 use tina_proto::v1::{self, SpanKind};
 
@@ -50,7 +51,10 @@ pub(crate) fn type_into(browser: &mut Browser, label: &str, text: &str) {
 async fn a_graded_reward_is_explained_and_not_shown_as_accuracy() {
     let run = FakeRun::begin((1, 2));
     run.graded_evaluation(0, &[-9.0, -5.0]);
-    run.record(1, |record| record.unscored_share = 1.0);
+    run.record(1, |record| {
+        record.metrics.set(Metric::UnscoredShare, 1.0);
+        record.metrics.remove(Metric::RewardMean);
+    });
     run.record(2, |_| {});
     run.graded_evaluation(2, &[-2.0, -4.0]);
     let folder = run.end().await;
@@ -453,7 +457,9 @@ async fn settings_are_compared_by_their_mean_and_range_over_seeds() {
         for step in 1..=10 {
             run.record(step, |record| {
                 record.rewards = vec![v1::RewardRecord::default()];
-                record.reward_mean = f64::from(rank + seed);
+                record
+                    .metrics
+                    .set(Metric::RewardMean, f64::from(rank + seed));
             });
         }
         run.evaluation(10, &[true, seed == 2]);

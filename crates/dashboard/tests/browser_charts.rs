@@ -5,12 +5,14 @@ use std::{fs, path::Path};
 use serde_json::json;
 use tempfile::TempDir;
 use tina_dashboard::save;
+use tina_metrics::{Metric, Unit};
 use tina_proto::v1;
 
 use crate::{
     browser::{served, type_into},
     chromium::Browser,
     fake_run::{FakeRun, mark_as_fork},
+    metrics::{run_with_all_metrics, value_of},
 };
 
 const TITLES: &str = "[...document.querySelectorAll('.chart')].map((box) => box.ariaLabel).join()";
@@ -33,9 +35,10 @@ fn run_with_details() -> FakeRun {
     run.evaluation(0, &[true, false]);
     for step in 1..=20 {
         run.record(step, |record| {
-            record.policy_change = Some(0.125);
-            record.groups_outdated = step as u32;
-            record.learner.as_mut().unwrap().clip_fraction = 0.25;
+            record.metrics.set(Metric::PolicyChange, 0.125);
+            record.metrics.set(Metric::GroupsOutdated, step as f64);
+            record.metrics.set(Metric::ClipFraction, 0.25);
+            record.metrics.set(Metric::StalenessMean, 0.0);
             if step == 10 {
                 record.rewards.push(v1::RewardRecord {
                     name: "<b>rare.one</b>".into(),
@@ -63,7 +66,11 @@ async fn every_recorded_number_has_a_chart_that_the_search_finds() {
     assert!(!titles.contains(&"Staleness"), "it is 0 throughout");
 
     for (text, found, last) in [
-        ("clip_ratio", "Truncated,Clip fraction", "0"),
+        (
+            "clip_ratio",
+            "Truncated,Clip fraction,evals.truncated_share",
+            "0",
+        ),
         ("staleness mean", "Staleness", "0"),
         (
             "outdated | policy_change",
@@ -99,6 +106,29 @@ async fn every_recorded_number_has_a_chart_that_the_search_finds() {
     let link = browser.eval("location.href");
     browser.open(link.as_str().unwrap());
     browser.wait(&format!("{TITLES} === 'Gradient norm'"));
+    assert_eq!(browser.thrown, Vec::<String>::new());
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
+async fn every_declared_metric_has_a_chart() {
+    let run = run_with_all_metrics().await;
+    let mut browser = browser_at(&served(run.folder.path()).await);
+    let drawn = browser.eval(
+        "{ const [run] = known.values();
+           const metrics = [...document.querySelectorAll('.chart')].map((box) => box.chart.metric);
+           Object.fromEntries(metrics.map((one) => [one.field, one.read(recordsOf(one, run)[0])])); }",
+    );
+
+    for metric in Metric::ALL {
+        // These two are the band around the accuracy.
+        if matches!(metric, Metric::EvalAccuracyLow | Metric::EvalAccuracyHigh) {
+            continue;
+        }
+        let is_percentage = metric.declaration().unit == Unit::Fraction;
+        let expected = value_of(metric) * if is_percentage { 100.0 } else { 1.0 };
+        assert_eq!(drawn[metric.name()].as_f64(), Some(expected), "{metric:?}");
+    }
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
 

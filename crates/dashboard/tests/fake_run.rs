@@ -7,6 +7,7 @@ use serde_json::{Map, json};
 use tempfile::TempDir;
 use tina_base::{RoundId, Version};
 use tina_config::RunConfig;
+use tina_metrics::{Metric, Metrics, StepRecord};
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
 use tina_results::{Completion, RewardValue};
@@ -26,7 +27,7 @@ const ENVIRONMENT: &str = "[run]\nname = \"played\"\nsteps = 100\n[model]\nsourc
 /// A fake run whose database (the journal) is still open for writing.
 pub(crate) struct FakeRun {
     pub(crate) folder: TempDir,
-    journal: Journal,
+    pub(crate) journal: Journal,
     tokenizer: Tokenizer,
     /// The number of prompts per step, and of completions per prompt.
     batch: (u32, u32),
@@ -293,7 +294,7 @@ impl FakeRun {
     }
 
     /// Writes a step's record without completions, after applying `change` to it.
-    pub(crate) fn record(&self, step: u64, change: impl FnOnce(&mut v1::StepRecord)) {
+    pub(crate) fn record(&self, step: u64, change: impl FnOnce(&mut StepRecord)) {
         let share = (step as f64 / 100.0).min(1.0);
         let reward = |name: &str, mean| v1::RewardRecord {
             name: name.into(),
@@ -301,30 +302,34 @@ impl FakeRun {
             ..Default::default()
         };
         let completions = self.batch.0 * self.batch.1;
-        let mut record = v1::StepRecord {
+        let mut record = StepRecord {
             step,
-            reward_mean: 2.0 * share + 0.05 * (step % 7) as f64,
+            metrics: Metrics::from([
+                (Metric::RewardMean, 2.0 * share + 0.05 * (step % 7) as f64),
+                (Metric::UnscoredShare, 0.0),
+                (Metric::GroupsWithoutSignal, 0.25),
+                (
+                    Metric::CompletionTokensMean,
+                    30.0 - 10.0 * share + (step % 5) as f64,
+                ),
+                (Metric::TruncatedShare, 0.0),
+                (Metric::TokensSampled, 400.0),
+                (Metric::SecondsSample, 4.0),
+                (Metric::SecondsLearn, 5.0),
+                (Metric::SecondsTotal, 10.0),
+                (Metric::SecondsLearnerWait, 4.0),
+                (Metric::SecondsRolloutWait, 3.0),
+                (Metric::TokensPerSecond, 100.0),
+                (Metric::CostUsd, 0.01 * step as f64),
+                (Metric::Loss, 0.1),
+                (Metric::Entropy, 1.5 - share),
+                (Metric::GradNorm, 0.3),
+                (Metric::Lr, 1e-6),
+                (Metric::TokensTrained, 200.0),
+                (Metric::LearnerSeconds, 5.0),
+            ]),
             rewards: vec![reward("numeric", share), reward("format", 0.5)],
-            groups_without_signal: 0.25,
-            completion_tokens_mean: 30.0 - 10.0 * share + (step % 5) as f64,
-            tokens_sampled: 400,
-            seconds_sample: 4.0,
-            seconds_learn: 5.0,
-            seconds_total: 10.0,
-            tokens_per_second: 100.0,
-            cost_usd: 0.01 * step as f64,
-            learner: Some(v1::StepMetrics {
-                loss: 0.1,
-                entropy: 1.5 - share,
-                grad_norm: 0.3,
-                lr: 1e-6,
-                tokens_trained: 200,
-                seconds_total: 5.0,
-                ..Default::default()
-            }),
             version: Some(version(step).into()),
-            seconds_learner_wait: 4.0,
-            seconds_rollout_wait: 3.0,
             workers: vec![v1::WorkerShare {
                 worker_id: "worker-0".into(),
                 completions,

@@ -11,5 +11,6 @@ mod browser;
 mod browser_charts;
 mod chromium;
 mod fake_run;
+mod metrics;
 mod server;
 mod training_data;

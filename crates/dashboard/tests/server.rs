@@ -11,7 +11,7 @@ use tokio::{
 use crate::fake_run::FakeRun;
 
 /// Sends a GET request, and returns the response's status and body.
-async fn get(url: &str, path: &str, headers: &str) -> (u16, String) {
+pub(crate) async fn get(url: &str, path: &str, headers: &str) -> (u16, String) {
     let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
     let host = if headers.contains("Host:") {

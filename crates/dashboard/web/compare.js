@@ -117,8 +117,8 @@ function heldOutColumn(title, evaluationOf) {
 
 /** @param {Setting} setting */
 function recentReward(setting) {
-  const steps = setting.runs.flatMap((run) => run.steps.slice(-RECENT_STEPS).filter((/** @type {any} */ step) => hasSampled(step) && step.reward_mean !== null));
-  return meanOf(steps.map((step) => step.reward_mean));
+  const steps = setting.runs.flatMap((run) => run.steps.slice(-RECENT_STEPS));
+  return meanOf(steps.flatMap((step) => REWARD_METRIC.read(step) ?? []));
 }
 
 /** @type {ResultColumn[]} */

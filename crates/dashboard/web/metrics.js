@@ -1,5 +1,5 @@
-// Decides which charts a set of runs has. The main metrics have titles and units; every other number of a step or an
-// evaluation follows under its name in the JSON.
+// Decides which charts a set of runs has. Titles and units come from `crates/metrics/src/declarations.rs`. A number without a
+// title follows the main charts, under its name in the JSON.
 
 /**
  * @typedef {(record: any) => number | null} Reader
@@ -10,6 +10,7 @@
  * @property {string} [field] The field's name in docs/metrics.md. Those of evaluations start with `evals.`.
  * @property {Reader} read
  * @property {[Reader, Reader]} [interval] The bounds of its 95 % confidence interval.
+ * @property {string} [tracker] Its tag in TensorBoard and W&B, by which the search also finds it.
  * @property {boolean} [isOfEvals]
  * @property {boolean} [isExact] It has no noise, so it isn't smoothed.
  * @property {boolean} [isMinor]
@@ -20,140 +21,65 @@
 /** A metric that is 0 by construction may differ from it by rounding. */
 const ROUNDING_ERROR = 1e-12;
 
-/** The learner's averages are meaningless if it has trained on no token. */
-const hasTrained = (/** @type {any} */ step) => step.learner?.tokens_trained > 0;
-/** An SFT step has no completions. */
-const hasSampled = (/** @type {any} */ step) => step.rewards.length > 0;
-
 /**
- * @param {string} title
- * @param {string} field
- * @param {{ unit?: string, help?: string, when?: (step: any) => boolean, isExact?: boolean, isResult?: boolean }} [options] A unit that
- *   starts with % turns a fraction into a percentage. Steps for which `when` is false have no value.
- * @returns {Metric}
+ * @typedef {object} Declaration
+ * @property {string} field
+ * @property {string | null} title
+ * @property {'result' | 'diagnostic' | 'exact' | null} chart
+ * @property {string | null} unit
+ * @property {string} help
+ * @property {string} tracker
  */
-function stepMetric(title, field, { when = () => true, ...options } = {}) {
-  const keys = field.split('.');
-  const scale = options.unit?.startsWith('%') ? 100 : 1;
-  const read = (/** @type {any} */ step) => {
-    const value = when(step) ? readField(step, keys) : null;
-    return value === null ? null : scale * value;
-  };
-  return { title, field, read, ...options };
-}
 
-const REWARD_METRIC = stepMetric('Reward', 'reward_mean', { when: hasSampled, isResult: true });
+/** @type {Declaration[]} */
+const DECLARATIONS = JSON.parse(document.getElementById('metrics')?.textContent ?? '[]');
 
-/** @type {Metric[]} */
-const STEP_METRICS = [
-  stepMetric('Training accuracy', 'accuracy', { unit: '%', isResult: true }),
-  stepMetric('Reward of the trained batch', 'batch_reward_mean', {
-    isResult: true,
-    help: 'The mean reward without the groups that dynamic sampling replaced.',
-  }),
-  stepMetric('Completion length', 'completion_tokens_mean', { unit: 'tokens', when: hasSampled }),
-  stepMetric('Entropy', 'learner.entropy', {
-    unit: 'nats/token',
-    when: hasTrained,
-    help: 'Entropy of the next-token distribution. It falls as the model becomes more confident.',
-  }),
-  stepMetric('Groups without signal', 'groups_without_signal', {
-    unit: '%',
-    when: hasSampled,
-    help: 'All completions of the prompt got the same reward, so their advantages are zero.',
-  }),
-  stepMetric('Groups all correct', 'groups_all_correct', { unit: '%' }),
-  stepMetric('Groups all wrong', 'groups_all_wrong', { unit: '%' }),
-  stepMetric('Groups of identical completions', 'groups_identical', { unit: '%' }),
-  stepMetric('Accuracy without truncated', 'accuracy_untruncated', {
-    unit: '%',
-    isResult: true,
-    help: 'The training accuracy of the completions that ended before the token limit.',
-  }),
-  stepMetric('Truncated', 'truncated_share', {
-    unit: '% of completions',
-    when: hasSampled,
-    help: 'Completions that hit sampling.max_tokens, or episodes that hit a limit of their environment.',
-  }),
-  stepMetric('Unscored', 'unscored_share', {
-    unit: '% of completions',
-    when: hasSampled,
-    help: 'Completions that got no reward. They are left out of the mean reward and of training.',
-  }),
-  stepMetric('Reward standard deviation', 'reward_std', { when: hasSampled }),
-  stepMetric('Policy change', 'policy_change', {
-    unit: 'nats/token',
-    help: 'How far the step moved the log-probs of a fixed probe sequence.',
-  }),
-  stepMetric('KL from the reference model', 'learner.kl', { unit: 'nats/token', when: hasTrained }),
-  stepMetric('KL from the teacher', 'learner.teacher_kl', {
-    unit: 'nats/token',
-    when: hasTrained,
-    help: 'Distillation: the log-prob of the sampled tokens under the policy, minus that under the teacher.',
-  }),
-  stepMetric('Clip fraction', 'learner.clip_fraction', { unit: '% of tokens', when: hasTrained }),
-  stepMetric('Staleness', 'learner.staleness_mean', {
-    unit: 'policy versions',
-    when: hasSampled,
-    help: 'Steps between the sampling of a token and the training on it.',
-  }),
-  stepMetric('Log-prob mismatch', 'learner.logprob_diff_mean', {
-    unit: 'nats/token',
-    when: hasTrained,
-    help: 'Between learner and rollout workers, for the same token and weights.',
-  }),
-  stepMetric('Loss', 'learner.loss', { when: hasTrained }),
-  stepMetric('Held-out loss', 'learner.held_out_loss', {
-    unit: 'nats/token',
-    isExact: true,
-    help: 'Cross-entropy on held-out examples, after the SFT steps that are evaluated.',
-  }),
-  stepMetric('Gradient norm', 'learner.grad_norm', { when: hasTrained }),
-  stepMetric('Learning rate', 'learner.lr', { isExact: true }),
-  stepMetric('Sampling throughput', 'tokens_per_second', { unit: 'tokens/s', when: hasSampled }),
-  {
-    title: 'Training throughput',
-    unit: 'tokens/s',
-    read: (step) => (hasTrained(step) && step.learner.seconds_total > 0 ? step.learner.tokens_trained / step.learner.seconds_total : null),
-  },
-  stepMetric('Learner waiting', 'seconds_learner_wait', {
-    unit: 's/step',
-    when: hasSampled,
-    help: 'Time that the learner waited for a batch. The timeline shows for what.',
-  }),
-  stepMetric('Workers waiting', 'seconds_rollout_wait', {
-    unit: 's/step',
-    when: hasSampled,
-    help: 'Time that free slots stayed idle because the workers waited for the learner.',
-  }),
-  {
-    title: 'Slots in use',
-    unit: 'on average',
-    help: 'Decode batch size: the number of completions sampled concurrently.',
-    read: meanSlotsInUse,
-  },
-  stepMetric('Step time', 'seconds_total', { unit: 's' }),
-  stepMetric('Cost', 'cost_usd', { unit: 'USD', isExact: true }),
-];
-
-/** An evaluation in which nothing was scored has no accuracy. */
 const inPercent = (/** @type {number | null} */ share) => (share === null ? null : 100 * share);
 
+/**
+ * @param {Declaration} declaration
+ * @returns {Metric}
+ */
+function declaredMetric({ field, title, chart, unit, help, tracker }) {
+  const isOfEvals = field.startsWith('evals.');
+  const keys = field.split('.').slice(Number(isOfEvals));
+  const read = (/** @type {any} */ record) => (unit === '%' ? inPercent(readField(record, keys)) : readField(record, keys));
+  const kind = { isOfEvals, isMinor: !title, isResult: chart === 'result', isExact: chart === 'exact' };
+  return { title: title ?? field, field, unit: unit ?? undefined, help, tracker, read, ...kind };
+}
+
+/** @type {Record<string, Metric>} */
+const DECLARED = Object.fromEntries(DECLARATIONS.map((declaration) => [declaration.field, declaredMetric(declaration)]));
+
+const REWARD_METRIC = DECLARED['reward_mean'];
+
 /** @type {Metric} */
-const ACCURACY_METRIC = {
-  title: 'Held-out accuracy',
-  unit: '%',
-  field: 'evals.accuracy',
-  isResult: true,
-  isOfEvals: true,
-  read: (record) => inPercent(record.accuracy),
-  interval: [(record) => inPercent(record.accuracy_low), (record) => inPercent(record.accuracy_high)],
-};
+const ACCURACY_METRIC = { ...DECLARED['evals.accuracy'], interval: [DECLARED['evals.accuracy_low'].read, DECLARED['evals.accuracy_high'].read] };
+
+/** Returns the declared metrics that have a title, results first. The two above have places of their own. */
+function titledMetrics() {
+  const rank = (/** @type {Declaration} */ { chart }) => (chart === 'result' ? 0 : chart === 'diagnostic' ? 1 : 2);
+  const titled = DECLARATIONS.filter(({ title, field }) => title && field !== REWARD_METRIC.field && field !== ACCURACY_METRIC.field);
+  return titled.sort((one, other) => rank(one) - rank(other)).map(({ field }) => DECLARED[field]);
+}
+
+/** @type {Metric[]} */
+const DERIVED_METRICS = [
+  { title: 'Training throughput', unit: 'tokens/s', read: trainingThroughput },
+  { title: 'Slots in use', unit: 'on average', help: 'Decode batch size: the number of completions sampled concurrently.', read: meanSlotsInUse },
+];
+
+/** @param {any} step */
+function trainingThroughput(step) {
+  const tokens = DECLARED['learner.tokens_trained'].read(step);
+  const seconds = DECLARED['learner.seconds_total'].read(step);
+  return tokens && seconds ? tokens / seconds : null;
+}
 
 /** Pipelined steps are sampled together, so each has only a part of that time. */
 const samplingSeconds = (/** @type {any} */ step) => step.seconds_sample_own || step.seconds_sample;
 
-/** These fields are fractions, and are drawn as percentages like the main metrics. */
+/** These fields of breakdowns are fractions, and are drawn as percentages like the declared ones. */
 const FRACTION_FIELDS = /(pass_at_k\[\d+\]\.value|\.accuracy|[._]share|_fraction)$/;
 
 /** @param {{ seconds_sample: number, workers: { slot_seconds: number }[] }} step */
@@ -173,6 +99,8 @@ function recordedMetrics(runs, records) {
   const isOfEvals = records === 'evals';
   return [...fields.values()].map(({ name, keys, hasInterval }) => {
     const field = isOfEvals ? `evals.${name}` : name;
+    if (field in DECLARED) return { ...DECLARED[field], title: field, keys, isMinor: true, isResult: false };
+
     const unit = FRACTION_FIELDS.test(field) ? '%' : undefined;
     const reader = (/** @type {string[]} */ path) => (/** @type {any} */ record) => (unit ? inPercent(readField(record, path)) : readField(record, path));
     /** @type {[Reader, Reader]} */
@@ -258,7 +186,7 @@ function allMetrics(runs) {
   const ofSteps = recordedMetrics(runs, 'steps');
   const ofEvals = recordedMetrics(runs, 'evals');
   const evaluated = [...heldOutMetrics(runs, ofEvals), ...suiteMetrics(runs, ofEvals)];
-  const main = [REWARD_METRIC, ...evaluated, ...rewardParts(runs, ofSteps), ...rewardsByDataset(ofSteps), ...STEP_METRICS];
+  const main = [REWARD_METRIC, ...evaluated, ...rewardParts(runs, ofSteps), ...rewardsByDataset(ofSteps), ...titledMetrics(), ...DERIVED_METRICS];
 
   const shown = new Set([...main.map((metric) => metric.field), 'evals.accuracy_low', 'evals.accuracy_high']);
   const minor = [...ofSteps, ...ofEvals].filter((metric) => !shown.has(metric.field));
@@ -296,19 +224,9 @@ function findMetrics(runs, search) {
   }
 
   return allMetrics(runs).filter((metric) => {
-    const names = [metric.title, metric.field, metric.isOfEvals ? 'evals' : 'train', TRACKER_NAMES.get(metric.field ?? '')];
+    const names = [metric.title, metric.field, metric.isOfEvals ? 'evals' : 'train', metric.tracker];
     const own = searchWords(names.join(' '));
     const matches = alternatives.some((words) => words.every((word) => own.some((name) => name.startsWith(word))));
     return matches && hasValue(metric, (value) => value !== null);
   });
 }
-
-/** The search also finds a metric by its name in TRL, TensorBoard and W&B. */
-const TRACKER_NAMES = new Map([
-  ['groups_without_signal', 'frac_reward_zero_std'],
-  ['completion_tokens_mean', 'completions/mean_length'],
-  ['truncated_share', 'completions/clipped_ratio'],
-  ['learner.clip_fraction', 'clip_ratio'],
-  ['learner.logprob_diff_mean', 'sampling/logp_difference/mean'],
-  ['learner.held_out_loss', 'eval/loss'],
-]);

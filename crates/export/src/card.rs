@@ -5,12 +5,13 @@ mod conditions;
 mod usage;
 
 use tina_config::RunConfig;
+use tina_metrics::Metric;
 use tina_model::{Dtype, ModelSource, SamplingDefaults};
 use tina_proto::v1::EvalRecord;
 use tina_results::{
     advice::caveats,
     measure::Measure,
-    summary::{accuracy_of, comparable, is_selected},
+    summary::{accuracy_of, comparable},
     task_metrics,
     unscored::is_unscored_eval,
     words,
@@ -147,7 +148,9 @@ impl ModelCard<'_> {
         let evals = journal.evals()?;
         let shown = [0, self.end_of_sft().unwrap_or(0), self.step.unwrap_or(0)];
         let mut sentences = caveats::of_steps(&evals, &shown);
-        if self.step.is_some_and(|step| is_selected(&evals, step)) {
+        if let Some(step) = self.step
+            && journal.is_selected(step)?
+        {
             sentences.extend(caveats::selection(&evals));
         }
         sentences.extend(self.overlap.clone());
@@ -357,7 +360,7 @@ impl ModelCard<'_> {
         let own = steps
             .first()
             .filter(|record| Some(record.step) == self.step);
-        let loss = own.and_then(|record| record.learner?.held_out_loss);
+        let loss = own.and_then(|record| record.get(Metric::HeldOutLoss));
         rows.push((
             "held-out loss",
             loss.map(|loss| format!("{loss:.3}")).unwrap_or_default(),

@@ -8,7 +8,6 @@ use tina_base::digest::Digest;
 use tina_config::RunConfig;
 use tina_data::{Dataset, EarlierExamples, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel};
-use tina_results::summary::{comparable, is_from_earlier_release};
 use tina_run::{
     folder::{ADAPTERS, EXAMPLES_FILE},
     fork::ForkSource,
@@ -115,7 +114,7 @@ impl EarlierStart {
             best_steps,
             steps_done,
             inherited_steps: journal.inherited_steps()?,
-            has_early_evaluations: comparable(&evals).iter().any(is_from_earlier_release),
+            has_early_evaluations: journal.has_early_evaluations()?,
             is_of_parent: false,
         })
     }

@@ -7,7 +7,9 @@ use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use tina_base::Version;
 use tina_results::{
+    Completion, Group,
     advice::notes::notes,
+    measure::Measure,
     statistics::Verdict,
     summary::{best_step, has_stopped_improving},
 };
@@ -84,7 +86,7 @@ fn groups(rewards: &Rewards) -> Vec<Group> {
 }
 
 /// Builds the records as a run does, and returns them as they were after each evaluation.
-fn record(history: &[Rewards], steps: &[v1::StepRecord]) -> Vec<Vec<v1::EvalRecord>> {
+fn record(history: &[Rewards], steps: &[StepRecord]) -> Vec<Vec<v1::EvalRecord>> {
     let config = config();
     let mut evals = Vec::new();
     let mut stages = Vec::new();
@@ -166,7 +168,7 @@ struct Choices {
 /// `trained` has the rewards of a training step.
 fn choices(history: &[Rewards], trained: &Rewards) -> Vec<Choices> {
     let config = config();
-    let steps = [v1::StepRecord {
+    let steps = [StepRecord {
         step: 1,
         rewards: reward_records(&groups(trained)),
         ..Default::default()

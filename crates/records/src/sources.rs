@@ -4,9 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tina_data::Prompt;
 use tina_proto::v1;
-use tina_results::Group;
-
-use super::mean;
+use tina_results::{Group, statistics::mean};
 
 /// `prompts` has the prompt of each group. A dataset without a scored completion is left out.
 pub(super) fn reward_by_source(prompts: &[Arc<Prompt>], groups: &[Group]) -> Vec<v1::SourceReward> {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tina_config::RunConfig;
 use tina_data::Prompt;
+use tina_metrics::{Metric, Metrics, StepRecord};
 use tina_proto::v1::{self, NoSignal};
 use tina_results::{
     Comparison, Completion, Group,
@@ -11,13 +12,13 @@ use tina_results::{
     answers::common_answer,
     measure::{Measure, is_graded_value},
     outcome::Outcome,
-    unmeasured,
+    statistics::{mean, mean_if_any},
     unscored::short_reason,
 };
 use tina_run::journal::Counters;
 use tina_scheduler::StepDone;
 
-use super::{mean, sources::reward_by_source, truncated_share};
+use super::sources::reward_by_source;
 
 /// What a step's metrics depend on besides the step.
 pub struct StepContext<'a> {
@@ -35,48 +36,53 @@ pub fn step_record(
     done: StepDone,
     prompts: &[Arc<Prompt>],
     context: &StepContext<'_>,
-) -> v1::StepRecord {
-    let StepContext {
-        config,
-        before,
-        now,
-        ..
-    } = context;
-    let since = |of: fn(&Counters) -> f64| (of(now) - of(before)).max(0.0);
-    let mut record = v1::StepRecord {
-        cost_usd: now.cost_usd(config),
-        seconds_coordinator: since(|counters| counters.coordinator_seconds),
-        seconds_learner_wait: since(|counters| counters.learner_wait_seconds),
-        seconds_rollout_wait: since(|counters| counters.rollout_wait_seconds),
-        ..done.record
-    };
-    add_batch(&mut record, &done.groups, prompts, config);
+) -> StepRecord {
+    let mut record = done.record;
+    add_counters(&mut record.metrics, context);
+    add_batch(&mut record, &done.groups, prompts, context.config);
 
     // Dynamic sampling selects groups by their rewards, so only all groups together describe the policy.
     let sampled = [done.groups, done.replaced].concat();
-    add_rewards(&mut record, &sampled);
+    record.rewards = reward_records(&sampled);
     record.sources = reward_by_source(prompts, &sampled);
-    add_completions(&mut record, &sampled);
+    add_rewards(&mut record.metrics, &sampled);
+    add_completions(&mut record.metrics, &sampled);
     add_correctness(&mut record, &sampled, context);
-
-    record.unmeasured = unmeasured::find(&record, Some(config));
     record
 }
 
+fn add_counters(metrics: &mut Metrics, context: &StepContext<'_>) {
+    let since = |of: fn(&Counters) -> f64| (of(&context.now) - of(&context.before)).max(0.0);
+    metrics.extend([
+        (Metric::CostUsd, context.now.cost_usd(context.config)),
+        (
+            Metric::SecondsCoordinator,
+            since(|all| all.coordinator_seconds),
+        ),
+        (
+            Metric::SecondsLearnerWait,
+            since(|all| all.learner_wait_seconds),
+        ),
+        (
+            Metric::SecondsRolloutWait,
+            since(|all| all.rollout_wait_seconds),
+        ),
+    ]);
+}
+
 fn add_batch(
-    record: &mut v1::StepRecord,
+    record: &mut StepRecord,
     batch: &[Group],
     prompts: &[Arc<Prompt>],
     config: &RunConfig,
 ) {
     let comparison = Comparison::new(config);
     let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
-    record.groups_without_signal = share(batch.iter().map(is_alike)).unwrap_or(0.0);
-    record.set_no_signal(no_signal(
-        batch,
-        &comparison,
-        config.algorithm.mask_truncated,
-    ));
+    let without_signal = share(batch.iter().map(is_alike));
+    record
+        .metrics
+        .set(Metric::GroupsWithoutSignal, without_signal);
+    record.no_signal = no_signal(batch, &comparison, config.algorithm.mask_truncated);
     record.workers = worker_shares(batch.iter().flatten());
 
     let with_prompts = prompts
@@ -85,41 +91,51 @@ fn add_batch(
         .map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
     record.common_answer = common_answer(with_prompts);
 
-    if config.algorithm.max_resamples > 0 && scored_completions(batch).next().is_some() {
-        record.batch_reward_mean = Some(mean(scored_completions(batch).map(|one| one.reward)));
+    if config.algorithm.max_resamples > 0 {
+        let rewards = scored_completions(batch).map(|one| one.reward);
+        record
+            .metrics
+            .set(Metric::BatchRewardMean, mean_if_any(rewards));
     }
 }
 
-fn add_rewards(record: &mut v1::StepRecord, groups: &[Group]) {
+fn add_rewards(metrics: &mut Metrics, groups: &[Group]) {
+    let unscored = groups.iter().flatten().map(|one| !one.judged);
+    metrics.set(Metric::UnscoredShare, share(unscored));
+
     let rewards: Vec<f64> = scored_completions(groups).map(|one| one.reward).collect();
-    record.reward_mean = mean(rewards.iter().copied());
-    record.reward_std = variance(&rewards).sqrt();
-    record.reward_min = rewards.iter().copied().reduce(f64::min).unwrap_or(0.0);
-    record.reward_max = rewards.iter().copied().reduce(f64::max).unwrap_or(0.0);
-    record.unscored_share = share(groups.iter().flatten().map(|one| !one.judged)).unwrap_or(0.0);
-    record.rewards = reward_records(groups);
+    if rewards.is_empty() {
+        return;
+    }
+    metrics.set(Metric::RewardMean, mean(rewards.iter().copied()));
+    metrics.set(Metric::RewardStd, variance(&rewards).sqrt());
+    metrics.set(Metric::RewardMin, rewards.iter().copied().reduce(f64::min));
+    metrics.set(Metric::RewardMax, rewards.iter().copied().reduce(f64::max));
 }
 
-fn add_completions(record: &mut v1::StepRecord, groups: &[Group]) {
+fn add_completions(metrics: &mut Metrics, groups: &[Group]) {
     let all = || groups.iter().flatten();
-    let lengths = || all().map(|one| one.tokens().len() as u32);
-    record.completion_tokens_mean = mean(lengths().map(f64::from));
-    record.completion_tokens_max = lengths().max().unwrap_or(0);
-    record.truncated_share = truncated_share(all());
+    let lengths = || all().map(|one| one.tokens().len() as f64);
+    metrics.set(Metric::CompletionTokensMean, mean_if_any(lengths()));
+    metrics.set(Metric::CompletionTokensMax, lengths().reduce(f64::max));
+    let truncated = all().map(|one| one.is_truncated());
+    metrics.set(Metric::TruncatedShare, share(truncated));
 
     let is_identical = |group: &Group| group.iter().all(|one| one.tokens() == group[0].tokens());
-    record.groups_identical = share(groups.iter().map(is_identical));
+    let identical = share(groups.iter().map(is_identical));
+    metrics.set(Metric::GroupsIdentical, identical);
 
     // After a resume, some completions were sampled before the restart, and the measured sampling
     // time omits them. Their recorded decode time is a lower bound.
     let decoded = all()
         .filter(|one| one.wire().episode.is_none())
         .map(|one| one.wire().decode_seconds);
-    record.seconds_sample = decoded.fold(record.seconds_sample, f64::max);
+    let bounds = decoded.chain(metrics.get(Metric::SecondsSample));
+    metrics.set(Metric::SecondsSample, bounds.reduce(f64::max));
 }
 
 /// Every reward of at least 1 is flagged as correct, which means nothing on a scale such as 5 to 14.
-fn add_correctness(record: &mut v1::StepRecord, groups: &[Group], context: &StepContext<'_>) {
+fn add_correctness(record: &mut StepRecord, groups: &[Group], context: &StepContext<'_>) {
     let outcomes: Vec<Outcome> = scored_completions(groups)
         .map(|one| Outcome::from_completion(one, Some(context.config)))
         .collect();
@@ -128,24 +144,27 @@ fn add_correctness(record: &mut v1::StepRecord, groups: &[Group], context: &Step
 
     if !measure.has_accuracy() {
         let top = measure.floor() + SOLVED * measure.span();
-        if record.no_signal() == NoSignal::Solved
-            && !measure.is_below(top, measure.score(&outcomes))
+        if record.no_signal == NoSignal::Solved && !measure.is_below(top, measure.score(&outcomes))
         {
-            record.set_no_signal(NoSignal::Alike);
+            record.no_signal = NoSignal::Alike;
         }
         return;
     }
 
-    record.accuracy = share(scored_completions(groups).map(|one| one.correct));
+    let metrics = &mut record.metrics;
+    let correct = scored_completions(groups).map(|one| one.correct);
+    metrics.set(Metric::Accuracy, share(correct));
     let untruncated = scored_completions(groups).filter(|one| !one.is_truncated());
-    record.accuracy_untruncated = share(untruncated.map(|one| one.correct));
+    let accuracy = share(untruncated.map(|one| one.correct));
+    metrics.set(Metric::AccuracyUntruncated, accuracy);
 
     let pass_rates: Vec<f64> = groups
         .chunks(1)
         .filter_map(|group| share(scored_completions(group).map(|one| one.correct)))
         .collect();
-    record.groups_all_correct = share(pass_rates.iter().map(|rate| *rate == 1.0));
-    record.groups_all_wrong = share(pass_rates.iter().map(|rate| *rate == 0.0));
+    let with_rate = |rate: f64| share(pass_rates.iter().map(|own| *own == rate));
+    metrics.set(Metric::GroupsAllCorrect, with_rate(1.0));
+    metrics.set(Metric::GroupsAllWrong, with_rate(0.0));
 }
 
 fn scored_completions(groups: &[Group]) -> impl Iterator<Item = &Arc<Completion>> {
@@ -154,9 +173,7 @@ fn scored_completions(groups: &[Group]) -> impl Iterator<Item = &Arc<Completion>
 
 /// Returns the fraction of flags that are set, unless there are none.
 fn share(flags: impl Iterator<Item = bool>) -> Option<f64> {
-    let mut flags = flags.peekable();
-    flags.peek()?;
-    Some(mean(flags.map(f64::from)))
+    mean_if_any(flags.map(f64::from))
 }
 
 fn variance(values: &[f64]) -> f64 {
@@ -394,9 +411,8 @@ pub(super) mod tests {
                 step: 3,
                 digest: [0; 32],
             },
-            record: v1::StepRecord {
-                seconds_sample: 2.0,
-                tokens_sampled: 20,
+            record: StepRecord {
+                metrics: Metrics::from([(Metric::SecondsSample, 2.0)]),
                 ..Default::default()
             },
             logprob_mismatch: Vec::new(),
@@ -429,34 +445,33 @@ pub(super) mod tests {
         // A resumed run found all completions in its journal, so it measured no sampling time.
         let resumed = StepDone {
             version: done.version,
-            record: v1::StepRecord::default(),
+            record: StepRecord::default(),
             logprob_mismatch: Vec::new(),
             replaced: Vec::new(),
             advantages: Vec::new(),
             groups: done.groups.clone(),
         };
-        assert_eq!(step_record(resumed, &[], &context).seconds_sample, 0.75);
+        let resumed = step_record(resumed, &[], &context);
+        assert_eq!(resumed.get(Metric::SecondsSample), Some(0.75));
+
         let record = step_record(done, &[], &context);
-        assert_eq!(
-            (
-                record.seconds_coordinator,
-                record.seconds_learner_wait,
-                record.seconds_rollout_wait
-            ),
-            (1.0, 3.0, 0.0)
-        );
-        assert!((record.reward_mean - 2.0 / 3.0).abs() < 1e-12);
-        assert!((record.reward_std - (2.0f64 / 9.0).sqrt()).abs() < 1e-12);
-        assert_eq!(record.groups_without_signal, 0.5);
+        for (metric, expected) in [
+            (Metric::SecondsSample, 2.0),
+            (Metric::SecondsCoordinator, 1.0),
+            (Metric::SecondsLearnerWait, 3.0),
+            (Metric::SecondsRolloutWait, 0.0),
+            (Metric::RewardMean, 2.0 / 3.0),
+            (Metric::RewardStd, (2.0f64 / 9.0).sqrt()),
+            (Metric::GroupsWithoutSignal, 0.5),
+            (Metric::TruncatedShare, 0.25),
+            (Metric::CompletionTokensMean, 5.0),
+            (Metric::GroupsAllCorrect, 0.5),
+            (Metric::GroupsAllWrong, 0.0),
+        ] {
+            let value = record.get(metric).unwrap();
+            assert!((value - expected).abs() < 1e-12, "{metric:?}: {value}");
+        }
         assert_eq!(record.rewards[0].not_judged, 1);
         assert!((record.rewards[0].mean - 2.0 / 3.0).abs() < 1e-12);
-        assert_eq!(
-            (record.truncated_share, record.completion_tokens_mean),
-            (0.25, 5.0)
-        );
-        assert_eq!(
-            (record.groups_all_correct, record.groups_all_wrong),
-            (Some(0.5), Some(0.0))
-        );
     }
 }

@@ -4,7 +4,7 @@
 //! - [`Completion`] is a scored rollout. [`Comparison`] aggregates rewards for comparison within a
 //!   group. [`RoundProgress`] counts those of a step, and [`RestoredState`] holds those of a resumed run.
 //! - [`measure`] is the figure by which a run's evaluations are compared, made from each completion's
-//!   [`outcome`]. [`unscored`] and [`unmeasured`] keep a missing figure from looking like 0.
+//!   [`outcome`]. [`unscored`] describes the completions that have no reward.
 //! - [`statistics`] computes pass@1, pass@k and intervals. [`answers`] aggregates answers across
 //!   examples, and [`repeats`] merges the rows that repeat a question.
 //! - [`summary`] finds the best step and decides on early stopping. [`task_metrics`] formats the
@@ -29,7 +29,6 @@ pub mod statistics;
 pub mod suites;
 pub mod summary;
 pub mod task_metrics;
-pub mod unmeasured;
 pub mod unscored;
 pub mod words;
 

@@ -10,13 +10,14 @@
 //!   evaluations. Leaving it out would favour a policy whose bad completions make the reward fail.
 
 use serde::{Serialize, Serializer};
-use tina_proto::v1::{EvalRecord, MeanReward, RewardRange, StepRecord};
+use tina_metrics::StepRecord;
+use tina_proto::v1::{EvalRecord, MeanReward, RewardRange};
 
 use crate::{
     advice::notes::percent,
     outcome::Outcome,
     statistics::{self, Estimate},
-    summary::{accuracy_of, comparable, reward_of},
+    summary::{accuracy_of, comparable},
 };
 
 /// Means that differ by less than this fraction of the largest reward differ only by rounding.
@@ -39,7 +40,7 @@ impl Measure {
 
     /// Returns the measure under which all these evaluations can be compared, such as those of a sweep.
     pub fn from_evals<'a>(evals: impl IntoIterator<Item = &'a EvalRecord>) -> Self {
-        let ranges = evals.into_iter().map(range_of);
+        let ranges = evals.into_iter().filter_map(|eval| eval.reward_range);
         ranges.map(Self).fold(Self::default(), Self::merge)
     }
 
@@ -121,10 +122,8 @@ impl Measure {
         if !self.is_graded() {
             return accuracy_of(eval);
         }
-        let (Some(own), Some(range)) = (eval.own_reward, eval.reward_range) else {
-            // Earlier releases stored no mean if all rewards were 0 or 1, when it equals the accuracy.
-            return reward_of(eval).unwrap_or(accuracy_of(eval));
-        };
+        let own = eval.own_reward.unwrap_or_default();
+        let range = eval.reward_range.unwrap_or_default();
 
         // A lower floor moves the unscored completions. That shifts the mean, and adds at most the
         // standard error of the move to that of the mean.
@@ -243,18 +242,6 @@ pub fn restate(evals: &mut [EvalRecord]) {
     }
 }
 
-fn range_of(eval: &EvalRecord) -> RewardRange {
-    // Of the rewards in a record of an earlier release, only the mean is known.
-    let mean = eval.reward.map_or(eval.accuracy, |reward| reward.mean);
-    eval.reward_range.unwrap_or(RewardRange {
-        graded: eval.reward.is_some(),
-        lowest: Some(mean),
-        highest: Some(mean),
-        lowest_correct: (eval.accuracy > 0.0).then_some(1.0),
-        states_correctness: false,
-    })
-}
-
 /// Returns the number of decimals that show rewards of this size: 3, or more for tiny ones.
 pub fn reward_decimals(rewards: impl IntoIterator<Item = f64>) -> usize {
     let largest = rewards.into_iter().map(f64::abs).fold(0.0, f64::max);
@@ -294,34 +281,6 @@ mod tests {
         for rewards in [&[1.0, 13.0][..], &[0.0, 40.0, 100.0], &[-3.0, -1.0], &[5.0]] {
             assert!(!measure(rewards).has_accuracy(), "{rewards:?}");
         }
-    }
-
-    #[test]
-    fn records_of_earlier_releases_get_the_reward_that_they_left_out() {
-        let record = |accuracy, mean: Option<f64>| EvalRecord {
-            accuracy,
-            reward: mean.map(|mean| MeanReward {
-                mean,
-                low: mean,
-                high: mean,
-            }),
-            ..Default::default()
-        };
-        let mut evals = [
-            record(0.0, None),
-            record(0.9, Some(0.969)),
-            record(1.0, None),
-        ];
-        restate(&mut evals);
-        let means = evals.each_ref().map(|eval| eval.reward.unwrap().mean);
-        assert_eq!(means, [0.0, 0.969, 1.0]);
-        assert_eq!(Measure::for_run(&evals).leaders(&evals), [&evals[2]]);
-
-        // A reward that was graded before a change says nothing about the one after it.
-        let mut evals = [record(0.9, Some(0.969)), record(1.0, None)];
-        evals[0].superseded = true;
-        restate(&mut evals);
-        assert!(evals[1].reward.is_none() && !Measure::for_run(&evals).is_graded());
     }
 
     #[test]

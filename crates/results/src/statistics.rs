@@ -93,8 +93,12 @@ pub fn pass_at_powers(examples: &[Tally]) -> Vec<v1::PassAtK> {
 
 /// Returns the mean, or 0 if there are no values.
 pub fn mean(values: impl Iterator<Item = f64>) -> f64 {
+    mean_if_any(values).unwrap_or(0.0)
+}
+
+pub fn mean_if_any(values: impl Iterator<Item = f64>) -> Option<f64> {
     let (sum, count) = values.fold((0.0, 0u64), |(sum, count), value| (sum + value, count + 1));
-    if count == 0 { 0.0 } else { sum / count as f64 }
+    (count > 0).then(|| sum / count as f64)
 }
 
 /// Averages per-example rewards, with a percentile bootstrap interval over examples.

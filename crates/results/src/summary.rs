@@ -1,6 +1,7 @@
 //! Summarises the records of steps and evaluations: the accuracy, the best step, and early stopping.
 
 use tina_config::RunConfig;
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 
 use crate::{measure::Measure, statistics::Estimate};
@@ -28,7 +29,7 @@ pub fn reward_of(record: &v1::EvalRecord) -> Option<Estimate> {
 }
 
 /// Returns the steps since a fork or an edited reward program last changed the settings.
-pub fn since_last_change(steps: &[v1::StepRecord]) -> &[v1::StepRecord] {
+pub fn since_last_change(steps: &[StepRecord]) -> &[StepRecord] {
     let mut stretches = steps.rsplit(|record| record.precedes_change);
     stretches.next().unwrap_or_default()
 }
@@ -41,21 +42,6 @@ pub fn comparable(evals: &[v1::EvalRecord]) -> &[v1::EvalRecord] {
 /// Returns the trained step with the best evaluation. Ties go to the later step.
 pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
     best_among(comparable(evals))
-}
-
-/// Whether a record predates [`Measure`].
-pub fn is_from_earlier_release(record: &v1::EvalRecord) -> bool {
-    record.reward_range.is_none()
-}
-
-/// Whether `step` may have been chosen as `best`. Earlier releases chose the highest lower bound.
-pub fn is_selected(evals: &[v1::EvalRecord], step: u64) -> bool {
-    let lower_bound = |eval: &v1::EvalRecord| eval.reward.map_or(eval.accuracy_low, |own| own.low);
-    let early = comparable(evals)
-        .iter()
-        .filter(|eval| eval.step > 0 && is_from_earlier_release(eval));
-    let early_best = early.max_by(|one, other| lower_bound(one).total_cmp(&lower_bound(other)));
-    best_step(evals) == Some(step) || early_best.is_some_and(|eval| eval.step == step)
 }
 
 /// Returns the best step among the superseded evaluations, for runs of earlier releases, which didn't
@@ -124,10 +110,11 @@ mod tests {
         let record = |step, accuracy, mean| v1::EvalRecord {
             step,
             accuracy,
-            reward: Some(v1::MeanReward {
+            own_reward: Some(v1::MeanReward {
                 mean,
                 ..Default::default()
             }),
+            reward_range: Some(Measure::default().into_graded().range()),
             ..Default::default()
         };
         let graded = vec![
@@ -137,7 +124,7 @@ mod tests {
         ];
         assert_eq!(best_step(&graded), Some(2));
         let binary_outcomes = |record| v1::EvalRecord {
-            reward: None,
+            reward_range: Some(Measure::default().range()),
             ..record
         };
         let evals: Vec<_> = graded.into_iter().map(binary_outcomes).collect();
@@ -154,6 +141,10 @@ mod tests {
             step: step as u64,
             accuracy,
             accuracy_low: accuracy - 0.1,
+            reward_range: Some(v1::RewardRange {
+                lowest: Some(accuracy.floor()),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let evals: Vec<_> = accuracies.iter().enumerate().map(record).collect();

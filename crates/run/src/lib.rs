@@ -44,3 +44,4 @@ pub mod usage_example;
 pub use identity::RunIdentity;
 pub use stop_requests::StopRequests;
 pub use tina_results::end::{EndReason, RunLifecycle, StopCause};
+pub use upgrade::records::upgrade_records;

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use tina_config::RunConfig;
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 use tina_results::{
     advice::{
@@ -39,15 +40,16 @@ pub fn complete_report(
     report: v1::RunStatus,
     config: &RunConfig,
     counters: &Counters,
-    steps: &[v1::StepRecord],
+    steps: &[StepRecord],
     evals: Vec<v1::EvalRecord>,
 ) -> v1::RunStatus {
+    let tail = &steps[steps.len().saturating_sub(TAIL)..];
     v1::RunStatus {
         // A run that was extended may be resumed with its original number of steps.
         steps: config.run.steps.max(report.step),
         bottleneck: bottleneck(steps, config).unwrap_or_default(),
         phases: Some(counters.phases),
-        tail: steps[steps.len().saturating_sub(TAIL)..].to_vec(),
+        tail: tail.iter().cloned().map(Into::into).collect(),
         evals,
         elapsed_seconds: counters.elapsed_seconds,
         learner_wait_seconds: counters.learner_wait_seconds,
@@ -61,7 +63,7 @@ pub fn complete_report(
 }
 
 /// Adds the diagnostic notes on a status's evaluations, and on the run's last [`LOOK_BACK`] steps.
-pub fn add_notes(report: &mut v1::RunStatus, steps: &[v1::StepRecord], config: &RunConfig) {
+pub fn add_notes(report: &mut v1::RunStatus, steps: &[StepRecord], config: &RunConfig) {
     for note in diagnose(Audience::Operator, steps, &report.evals, Some(config)) {
         report.note_causes.push(note.cause.name().to_owned());
         report.notes.push(note.text);

@@ -4,6 +4,7 @@
 //! estimates, and a run may not reach another step at all, so the limit is also a deadline.
 
 use tina_config::{RunConfig, RunLimit};
+use tina_metrics::{Metric, StepRecord};
 use tina_proto::v1;
 
 /// Work that is under way at the limit gets this long, so that a nearly complete step or evaluation
@@ -63,7 +64,7 @@ impl Budget {
 pub fn eval_seconds(
     config: &RunConfig,
     suite_prompts: usize,
-    steps: &[v1::StepRecord],
+    steps: &[StepRecord],
     evals: &[v1::EvalRecord],
 ) -> f64 {
     if !config.eval.after && config.eval.every == 0 {
@@ -81,7 +82,7 @@ pub fn eval_seconds(
     let evaluated =
         (config.eval_examples() + suite_prompts) as f64 * f64::from(config.eval.samples);
     steps.last().map_or(0.0, |step| {
-        EVAL_MARGIN * step.seconds_total * evaluated / batch
+        EVAL_MARGIN * step.amount(Metric::SecondsTotal) * evaluated / batch
     })
 }
 

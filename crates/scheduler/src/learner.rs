@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use tina_base::{RoundId, Version, device::DeviceName};
+use tina_metrics::{Metric, Metrics, StepRecord, wire};
 use tina_proto::v1;
 
 use crate::{
@@ -52,17 +53,17 @@ impl Learner {
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) round: Round,
-    /// The step's record so far, with the timings of sampling and scoring.
-    record: v1::StepRecord,
+    /// The timings of sampling and scoring.
+    metrics: Metrics,
     since: Duration,
     sent: bool,
 }
 
 impl Batch {
-    pub(super) fn new(round: Round, record: v1::StepRecord, now: Duration) -> Self {
+    pub(super) fn new(round: Round, metrics: Metrics, now: Duration) -> Self {
         Self {
             round,
-            record,
+            metrics,
             since: now,
             sent: false,
         }
@@ -258,7 +259,7 @@ impl Scheduler {
             }
             let round = self.begin_round(RoundId::train(version.step));
             if let Some(round) = round.filter(Round::is_complete) {
-                self.batch = Some(Batch::new(round, v1::StepRecord::default(), self.now));
+                self.batch = Some(Batch::new(round, Metrics::default(), self.now));
             }
         }
         match self.batch.take_if(|batch| batch.step() == version.step) {
@@ -437,35 +438,47 @@ impl Scheduler {
 
     /// Records the finished step, and makes its version the one that workers sample with.
     fn close_step(&mut self, batch: Batch, version: Version, result: v1::StepResult) {
-        let metrics = result.metrics.unwrap_or_default();
-        let times = self.end_timeline(metrics.seconds_publish);
+        let mut metrics = wire::learner_metrics(&result);
+        let times = self.end_timeline(metrics.get(Metric::SecondsPublish).unwrap_or(0.0));
         let follows_clear_update = is_clear_update(&metrics);
-        let (before, begun) = (batch.record, self.policy.as_ref());
-        let seconds_learn = (self.now - batch.since).as_secs_f64();
-        let record = v1::StepRecord {
+
+        metrics.extend(batch.metrics.iter());
+        metrics.extend([
+            (Metric::SecondsLearn, (self.now - batch.since).as_secs_f64()),
+            (Metric::TokensSampled, batch.round.tokens as f64),
+            (Metric::GroupsResampled, batch.round.replaced.len() as f64),
+            (Metric::GroupsOutdated, f64::from(batch.round.outdated())),
+        ]);
+        let policy = self.policy.as_ref();
+        let change = policy.and_then(|policy| policy.change(&result.probe_logprobs));
+        metrics.set(Metric::PolicyChange, change);
+        let with_extra_worker = self.sampling_with_extra_worker(&batch.round);
+        metrics.set(Metric::SamplingWithExtraWorker, with_extra_worker);
+
+        // With asynchronous training, steps overlap, so a step's duration is the time since the
+        // previous step ended, without pauses and waiting for processes to connect.
+        let seconds = if self.plan.max_staleness == 0 {
+            let parts = [
+                Metric::SecondsSync,
+                Metric::SecondsSample,
+                Metric::SecondsScore,
+                Metric::SecondsLearn,
+            ];
+            parts.into_iter().filter_map(|part| metrics.get(part)).sum()
+        } else {
+            let since_last = (self.now - self.step_since).as_secs_f64();
+            since_last.min(times.timeline.duration_seconds - times.phases.wait)
+        };
+        metrics.set(Metric::SecondsTotal, seconds);
+
+        let record = StepRecord {
             step: version.step,
             version: Some(version.into()),
-            seconds_learn,
-            // With asynchronous training, steps overlap, so a step's duration is the time since the
-            // previous step ended, without pauses and waiting for processes to connect.
-            seconds_total: if self.plan.max_staleness == 0 {
-                before.seconds_sync + before.seconds_sample + before.seconds_score + seconds_learn
-            } else {
-                let since_last = (self.now - self.step_since).as_secs_f64();
-                since_last.min(times.timeline.duration_seconds - times.phases.wait)
-            },
-            learner: Some(metrics),
-            policy_change: begun.and_then(|policy| policy.change(&result.probe_logprobs)),
-            tokens_sampled: batch.round.tokens,
-            groups_resampled: batch.round.replaced.len() as u32,
-            groups_outdated: batch.round.outdated(),
+            metrics,
             phases: Some(times.phases),
             activity: times.activity,
             timeline: Some(times.timeline),
-            sampling_with_extra_worker: self
-                .sampling_with_extra_worker(&batch.round)
-                .unwrap_or(0.0),
-            ..before
+            ..StepRecord::default()
         };
         self.step_since = self.now;
         self.done.versions.push(version);

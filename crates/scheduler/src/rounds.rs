@@ -29,7 +29,7 @@ use std::{
 };
 
 use tina_base::{GroupId, Purpose, RoundId, Version};
-use tina_proto::v1;
+use tina_metrics::{Metric, Metrics};
 use tina_results::Completion;
 
 use crate::{
@@ -250,22 +250,33 @@ impl Scheduler {
             self.close_evaluation(&round, version);
             return true;
         }
-        let scored = round.completed.unwrap_or(self.now);
-        let record = v1::StepRecord {
-            // With asynchronous training, weight sync overlaps sampling and takes no time of its
-            // own.
-            seconds_sync: match self.plan.max_staleness {
-                0 => self.timeline.phases.sync,
-                _ => 0.0,
-            },
-            seconds_sample: (round.last_arrival - round.opened).as_secs_f64(),
-            seconds_sample_own: round.own_seconds,
-            tokens_per_second: round.tokens_per_second().unwrap_or(0.0),
-            seconds_score: (scored - round.last_arrival).as_secs_f64(),
-            ..v1::StepRecord::default()
-        };
-        self.batch = Some(Batch::new(round, record, self.now));
+        let times = self.sampling_times(&round);
+        self.batch = Some(Batch::new(round, times, self.now));
         true
+    }
+
+    /// Measures a step up to the moment at which its batch is complete.
+    fn sampling_times(&self, round: &Round) -> Metrics {
+        // With asynchronous training, weight sync overlaps sampling and takes no time of its own.
+        let sync = match self.plan.max_staleness {
+            0 => self.timeline.phases.sync,
+            _ => 0.0,
+        };
+        let mut metrics = Metrics::from([(Metric::SecondsSync, sync)]);
+        if round.total() == 0 {
+            return metrics;
+        }
+
+        let sampling = round.last_arrival - round.opened;
+        let scoring = round.completed.unwrap_or(self.now) - round.last_arrival;
+        metrics.set(Metric::SecondsSample, sampling.as_secs_f64());
+        metrics.set(Metric::SecondsScore, scoring.as_secs_f64());
+        metrics.set(Metric::TokensPerSecond, round.tokens_per_second());
+        // No worker has spent time on a step that was sampled before a restart.
+        if round.own_seconds > 0.0 {
+            metrics.set(Metric::SecondsSampleOwn, round.own_seconds);
+        }
+        metrics
     }
 
     /// Finds a fully sampled evaluation, or the fully sampled batch that the learner can train on

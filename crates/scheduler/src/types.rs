@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tina_base::{GroupId, Purpose, RoundId, SampleId, Version, device::DeviceName};
 use tina_config::StageSchedule;
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 use tina_results::{
     Comparison, Completion, Group,
@@ -203,7 +204,7 @@ pub struct StepDone {
     pub version: Version,
     /// The part of the step's record that the scheduler knows: times, tokens, groups that were
     /// sampled again, and what the learner reports.
-    pub record: v1::StepRecord,
+    pub record: StepRecord,
     /// The per-token differences between the learner's log-probs and the log-probs recorded during
     /// sampling.
     pub logprob_mismatch: Vec<v1::LogprobsApart>,

@@ -9,6 +9,7 @@ use tina_base::{
     digest::{hex, sha256},
     threads,
 };
+use tina_metrics::Metric;
 use tina_net::http::HttpError;
 use tina_trainer::{ForwardOutput, TrainingSequence};
 use tokio::{sync::mpsc, time::timeout};
@@ -158,8 +159,9 @@ impl Operation {
             }
             Self::Step(params) => {
                 let (update, metrics) = training.step(params)?;
-                let reported = json!({"unclipped_grad_l2:mean": metrics.grad_norm});
-                if metrics.tokens_trained > 0 {
+                let norm = metrics.get(Metric::GradNorm);
+                let reported = json!({"unclipped_grad_l2:mean": norm.unwrap_or(0.0)});
+                if norm.is_some() {
                     record.step(update, metrics);
                 }
                 json!({"type": "optim_step", "metrics": reported})

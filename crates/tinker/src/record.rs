@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_proto::v1::{StepMetrics, StepRecord};
+use tina_metrics::{Metric, Metrics, StepRecord};
 use tina_run::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
     journal::{Counters, Journal, JournalError, JournalWrite},
@@ -45,7 +45,7 @@ impl StepJournal {
 
     /// Records optimizer step `update`. The step number keeps increasing even after an older
     /// checkpoint is loaded.
-    pub(crate) fn step(&mut self, update: u64, metrics: StepMetrics) {
+    pub(crate) fn step(&mut self, update: u64, mut metrics: Metrics) {
         let step = update.max(self.step + 1);
         self.step = step;
         let journal = match &self.journal {
@@ -57,16 +57,16 @@ impl StepJournal {
                 }
             },
         };
-        self.trained += metrics.tokens_trained;
+        self.trained += metrics.get(Metric::TokensTrained).unwrap_or(0.0) as u64;
         let counters = Counters {
             elapsed_seconds: self.begun.elapsed().as_secs_f64(),
             tokens_trained: self.trained,
             ..Counters::default()
         };
+        metrics.set(Metric::SecondsTotal, self.last.elapsed().as_secs_f64());
         let record = Box::new(StepRecord {
             step,
-            seconds_total: self.last.elapsed().as_secs_f64(),
-            learner: Some(metrics),
+            metrics,
             ..StepRecord::default()
         });
         self.last = Instant::now();

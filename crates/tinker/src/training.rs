@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use tina_metrics::{Metric, Metrics};
 use tina_model::{Adapter, Decoder, LoraConfig, ModelError};
 use tina_net::http::HttpError;
-use tina_proto::v1::StepMetrics;
 use tina_trainer::{
     AdamW, ForwardOutput, Loss, SavedTrainer, TrainError, Trainer, TrainerOptions,
     TrainingSequence, loss::LossStats,
@@ -148,21 +148,20 @@ impl TrainingRun {
 
     /// Applies the accumulated gradients, and returns the step number and its metrics. It does
     /// nothing if no token contributed to the loss.
-    pub(crate) fn step(&mut self, params: AdamParams) -> Result<(u64, StepMetrics), HttpError> {
+    pub(crate) fn step(&mut self, params: AdamParams) -> Result<(u64, Metrics), HttpError> {
         let stats = std::mem::take(&mut self.stats);
         if stats.tokens == 0 {
-            return Ok((self.trainer.updates(), StepMetrics::default()));
+            return Ok((self.trainer.updates(), Metrics::default()));
         }
         let norm = self.trainer.step(&AdamW::from(params)).map_err(explain)?;
-        let metrics = StepMetrics {
-            loss: stats.per_token(stats.loss),
-            grad_norm: norm,
-            lr: params.learning_rate,
-            tokens_trained: stats.tokens,
-            logprob_diff_mean: stats.per_token(stats.diff),
-            logprob_diff_max: stats.diff_max,
-            ..StepMetrics::default()
-        };
+        let metrics = Metrics::from([
+            (Metric::Loss, stats.per_token(stats.loss)),
+            (Metric::GradNorm, norm),
+            (Metric::Lr, params.learning_rate),
+            (Metric::TokensTrained, stats.tokens as f64),
+            (Metric::LogprobDiffMean, stats.per_token(stats.diff)),
+            (Metric::LogprobDiffMax, stats.diff_max),
+        ]);
         Ok((self.trainer.updates(), metrics))
     }
 }

@@ -17,7 +17,7 @@ mod wandb;
 
 use std::{
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -25,7 +25,6 @@ use std::{
 use tina_base::threads;
 use tina_config::{RunConfig, Tracker};
 use tina_run::{
-    folder::RunFolder,
     journal::{Journal, JournalError},
     messages,
 };
@@ -130,7 +129,7 @@ impl Trackers {
     /// Starts the trackers of a training run.
     pub fn start(
         config: &Arc<RunConfig>,
-        folder: &RunFolder,
+        run_dir: &Path,
         journal: &Journal,
         show_note: impl Fn(String) + Send + Sync + 'static,
     ) -> (Self, Option<TrackerTasks>) {
@@ -141,7 +140,7 @@ impl Trackers {
 
         let run = Arc::new(TrackedRun {
             config: config.clone(),
-            folder: folder.path().to_owned(),
+            folder: run_dir.to_owned(),
             journal: journal.clone(),
             show_note: Box::new(show_note),
             warnings: trackers.warnings.clone(),
@@ -260,7 +259,7 @@ async fn announce_and_wait(run: &TrackedRun, name: &str, deadline: Instant) {
 
 #[cfg(test)]
 mod tests {
-    use std::{future::pending, path::Path};
+    use std::future::pending;
 
     use super::*;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 use tina_run::journal::{Journal, JournalError};
 
@@ -24,7 +25,7 @@ pub(super) struct RecordId {
 
 #[derive(Clone, Debug)]
 pub(super) enum Record {
-    Step(Box<v1::StepRecord>),
+    Step(Box<StepRecord>),
     Eval(Box<v1::EvalRecord>),
 }
 
@@ -109,9 +110,9 @@ pub(super) mod tests {
     }
 
     pub(in super::super) fn write_step(journal: &Journal, step: u64) {
-        let record = v1::StepRecord {
+        let record = StepRecord {
             step,
-            reward_mean: 0.5,
+            metrics: [(tina_metrics::Metric::RewardMean, 0.5)].into(),
             rewards: vec![v1::RewardRecord::default()],
             version: Some(version(step).into()),
             ..Default::default()

@@ -1,49 +1,26 @@
-//! Turns every number of a step's or an evaluation's record into a named scalar, so that a new field
-//! reaches the trackers by itself. `crates/dashboard/web/fields.js` does the same for the dashboard.
+//! Turns a record into named scalars: its measured metrics, and every number of its breakdowns, such as
+//! the mean of each reward. `crates/dashboard/web/fields.js` finds the same numbers for the dashboard.
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
 use serde_json::{Map, Value};
+use tina_metrics::{Metric, Metrics, Source, StepRecord, json, wire};
 use tina_proto::v1;
-use tina_results::unscored::{blank_eval, blank_step};
 
 pub(super) type Scalars = BTreeMap<String, f64>;
 
-/// The fields that have another name in trackers, which is TRL's where TRL logs the same metric.
-const RENAMED: [(&str, &str); 17] = [
-    ("reward_mean", "reward"),
-    ("reward_std", "reward_std"),
-    ("groups_without_signal", "frac_reward_zero_std"),
-    ("completion_tokens_mean", "completions/mean_length"),
-    ("truncated_share", "completions/clipped_ratio"),
-    ("learner/loss", "loss"),
-    ("learner/kl", "kl"),
-    ("learner/entropy", "entropy"),
-    ("learner/grad_norm", "grad_norm"),
-    ("learner/lr", "learning_rate"),
-    ("learner/clip_fraction", "clip_ratio"),
-    ("learner/logprob_diff_mean", "sampling/logp_difference/mean"),
-    ("learner/logprob_diff_max", "sampling/logp_difference/max"),
-    ("tokens_per_second", "tokens_per_second"),
-    ("seconds_sample", "seconds/sample"),
-    ("seconds_learn", "seconds/learn"),
-    ("seconds_total", "seconds/total"),
-];
+/// An absent metric is left out, because a tracker would take 0 for a collapse, and NaN for a divergence.
+fn declared_scalars(metrics: &Metrics) -> Scalars {
+    let scalars = metrics.iter();
+    scalars
+        .map(|(metric, value)| (metric.tracker_name(), value))
+        .collect()
+}
 
-pub(super) fn step_scalars(record: &v1::StepRecord) -> Scalars {
-    let mut shown = record.clone();
-    blank_step(&mut shown);
-    let mut scalars = scalars_of("train", &shown);
-    // A tracker would take 0 for a collapse, and NaN for a divergence.
-    for field in &shown.unmeasured {
-        let path = field.replace('.', "/");
-        let renamed = RENAMED.iter().find(|(field, _)| *field == path);
-        let name = renamed.map_or(&*path, |(_, name)| name);
-        scalars.remove(&format!("train/{name}"));
-    }
-    if let Some(loss) = scalars.remove("train/learner/held_out_loss") {
-        scalars.insert("eval/loss".to_owned(), loss);
+pub(super) fn step_scalars(record: &StepRecord) -> Scalars {
+    let mut scalars = declared_scalars(&record.metrics);
+    for (name, value) in breakdowns(json::step(record), Source::Coordinator) {
+        add_leaves(format!("train/{name}"), value, &mut scalars);
     }
     scalars
 }
@@ -52,41 +29,42 @@ pub(super) fn eval_scalars(record: &v1::EvalRecord) -> Scalars {
     let mut shown = record.clone();
     // A logged evaluation can't get its reward later, when another one shows that the reward is graded.
     shown.reward = record.reward.or(record.own_reward);
-    blank_eval(&mut shown);
-    scalars_of("eval", &shown)
-}
 
-fn scalars_of(section: &str, record: &impl Serialize) -> Scalars {
-    let mut leaves = Vec::new();
-    if let Ok(Value::Object(mut fields)) = serde_json::to_value(record) {
-        // These two identify the record.
-        fields.remove("step");
-        fields.remove("version");
-        for (name, value) in fields {
-            add_leaves(name, value, &mut leaves);
-        }
-    }
-
-    let mut scalars = Scalars::new();
-    for (path, value) in leaves {
-        let renamed = RENAMED.iter().find(|(field, _)| *field == path);
-        let (name, value) = match (renamed, value) {
-            // These fields are never unset, so JSON's null means that the number isn't finite.
-            (Some((_, name)), value) => (*name, value.unwrap_or(f64::NAN)),
-            (None, Some(value)) => (path.strip_prefix("metrics/").unwrap_or(&path), value),
-            (None, None) => continue,
+    let mut scalars = declared_scalars(&wire::eval_metrics(record));
+    for (name, value) in breakdowns(json::eval(&shown), Source::Evaluation) {
+        // The task's metrics are tagged by their names alone.
+        let path = match &*name {
+            "metrics" => "eval".to_owned(),
+            _ => format!("eval/{name}"),
         };
-        scalars.insert(format!("{section}/{name}"), value);
+        add_leaves(path, value, &mut scalars);
     }
     scalars
 }
 
-fn add_leaves(path: String, value: Value, leaves: &mut Vec<(String, Option<f64>)>) {
+/// Returns the fields that aren't metrics, and don't identify the record.
+fn breakdowns(record: Value, source: Source) -> Map<String, Value> {
+    let Value::Object(mut fields) = record else {
+        return Map::new();
+    };
+    for name in ["step", "version", "learner"] {
+        fields.remove(name);
+    }
+    for metric in Metric::ALL {
+        if metric.source() == source {
+            fields.remove(metric.field_name());
+        }
+    }
+    fields
+}
+
+fn add_leaves(path: String, value: Value, scalars: &mut Scalars) {
     match value {
-        Value::Null => leaves.push((path, None)),
-        Value::Bool(flag) => leaves.push((path, Some(f64::from(flag)))),
-        Value::Number(number) => leaves.push((path, number.as_f64())),
-        Value::String(_) => {}
+        Value::Null | Value::String(_) => {}
+        Value::Bool(flag) => {
+            scalars.insert(path, f64::from(flag));
+        }
+        Value::Number(number) => scalars.extend(number.as_f64().map(|value| (path, value))),
         Value::Object(fields) => {
             for (name, value) in fields {
                 // An object's main number has the object's own name.
@@ -94,14 +72,14 @@ fn add_leaves(path: String, value: Value, leaves: &mut Vec<(String, Option<f64>)
                     "mean" | "value" => path.clone(),
                     _ => format!("{path}/{name}"),
                 };
-                add_leaves(inner, value, leaves);
+                add_leaves(inner, value, scalars);
             }
         }
         Value::Array(items) => {
             for (index, mut item) in items.into_iter().enumerate() {
                 let name = item.as_object_mut().and_then(take_item_name);
                 let name = name.unwrap_or_else(|| index.to_string());
-                add_leaves(format!("{path}/{name}"), item, leaves);
+                add_leaves(format!("{path}/{name}"), item, scalars);
             }
         }
     }
@@ -121,23 +99,23 @@ mod tests {
 
     #[test]
     fn every_number_of_a_step_has_a_name() {
-        let scalars = step_scalars(&v1::StepRecord {
+        let scalars = step_scalars(&StepRecord {
             step: 3,
-            reward_mean: 0.5,
-            policy_change: Some(0.25),
+            metrics: Metrics::from([
+                (Metric::RewardMean, 0.5),
+                (Metric::PolicyChange, 0.25),
+                (Metric::CostUsd, 0.0),
+                (Metric::GradNorm, f64::NAN),
+                (Metric::Skipped, 1.0),
+                (Metric::StalenessMax, 4.0),
+                (Metric::HeldOutLoss, 1.5),
+            ]),
             rewards: vec![v1::RewardRecord {
                 name: "format".into(),
                 mean: 0.75,
                 not_judged: 2,
                 ..Default::default()
             }],
-            learner: Some(v1::StepMetrics {
-                grad_norm: f64::INFINITY,
-                skipped: true,
-                staleness_max: 4,
-                held_out_loss: Some(1.5),
-                ..Default::default()
-            }),
             ..Default::default()
         });
         for (name, value) in [
@@ -158,8 +136,8 @@ mod tests {
 
     #[test]
     fn what_was_not_scored_has_no_value() {
-        let step = step_scalars(&v1::StepRecord {
-            unscored_share: 1.0,
+        let step = step_scalars(&StepRecord {
+            metrics: Metrics::from([(Metric::UnscoredShare, 1.0)]),
             rewards: vec![v1::RewardRecord {
                 name: "judge".into(),
                 not_judged: 8,
@@ -181,20 +159,6 @@ mod tests {
             ..Default::default()
         });
         assert!(!eval.contains_key("eval/accuracy") && !eval.contains_key("eval/reward"));
-    }
-
-    #[test]
-    fn every_renamed_field_exists() {
-        let scalars = scalars_of(
-            "train",
-            &v1::StepRecord {
-                learner: Some(v1::StepMetrics::default()),
-                ..Default::default()
-            },
-        );
-        for (_, name) in RENAMED {
-            assert!(scalars.contains_key(&format!("train/{name}")), "{name}");
-        }
     }
 
     #[test]

@@ -8,13 +8,15 @@ use std::{
 };
 
 use tina_config::RunConfig;
+use tina_metrics::{Metric, Metrics, Unit, wire};
 use tina_net::{
     client::{ClientOptions, connect, ranks_client},
     listener::ListenOptions,
     session::SessionError,
 };
+use tina_proto::v1::StepResult;
 use tina_proto::v1::{
-    DeviceInfo, RankCommand, RankFrame, RankHello, RankMessage, RankReady, RunSpec, StepMetrics,
+    DeviceInfo, RankCommand, RankFrame, RankHello, RankMessage, RankReady, RunSpec,
     rank_command::Command, rank_message::Message,
 };
 use tina_trainer::{
@@ -276,7 +278,7 @@ impl RankPool for Watched {
 }
 
 /// The adapter and metrics of each step, without timings and memory use.
-type StepResults = Vec<(Arc<Vec<u8>>, StepMetrics)>;
+type StepResults = Vec<(Arc<Vec<u8>>, Metrics)>;
 
 const STEPS: usize = 4;
 /// The index of the step that is given a non-finite gradient, and so leaves the adapter unchanged.
@@ -303,21 +305,20 @@ fn train(mut trainer: LearnerRun) -> StepResults {
             done == total || skipped,
             "recomputed sequences are counted once"
         );
-        let metrics = without_timings(result.metrics.unwrap());
+        let metrics = without_timings(&result);
         made.push((trainer.trainer.adapter_file().unwrap(), metrics));
     }
     made
 }
 
-fn without_timings(metrics: StepMetrics) -> StepMetrics {
-    StepMetrics {
-        seconds_forward: 0.0,
-        seconds_backward: 0.0,
-        seconds_optimizer: 0.0,
-        seconds_total: 0.0,
-        peak_rss_bytes: 0,
-        ..metrics
+fn without_timings(result: &StepResult) -> Metrics {
+    let mut metrics = wire::learner_metrics(result);
+    for metric in Metric::ALL {
+        if matches!(metric.declaration().unit, Unit::Seconds | Unit::Bytes) {
+            metrics.remove(metric);
+        }
     }
+    metrics
 }
 
 /// Runs [`train`] with the connected ranks.
@@ -351,7 +352,9 @@ fn rank_timeout() -> Duration {
 async fn one_two_and_three_ranks_make_the_same_adapters_and_metrics() {
     let stage = Stage::new(0);
     let alone = train(stage.trainer());
-    assert!(alone[2].1.kl > 0.0 && alone[2].1.tokens_trained > 0);
+    for metric in [Metric::Kl, Metric::RatioMax, Metric::TokensTrained] {
+        assert!(alone[2].1.get(metric) > Some(0.0), "{metric:?}");
+    }
     assert_eq!(alone[0].0, alone[SKIPPED].0);
     assert_ne!(alone[0].0, alone[2].0);
     for others in [1, 2] {

@@ -100,7 +100,10 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
         batch.version = run.version.clone();
         run.step(&batch, &Progress::default()).unwrap();
     }
-    (memory.peak(kept) >> 20, peak_rss_bytes() as usize >> 20)
+    (
+        memory.peak(kept) >> 20,
+        peak_rss_bytes().unwrap() as usize >> 20,
+    )
 }
 
 /// Measures one test case, which is selected by an environment variable. `check` runs this function

@@ -76,6 +76,8 @@ fn generate(folder: &Path) -> Result<(), Box<dyn Error>> {
         .field_attribute("StepRecord.reward_range", "#[serde(skip)]")
         .field_attribute("StepRecord.max_tokens_limit", "#[serde(skip)]")
         .field_attribute("WorkerStatus.state_code", "#[serde(skip)]")
+        .field_attribute("StepRecord.other_metrics", "#[serde(skip)]")
+        .field_attribute("EvalRecord.other_metrics", "#[serde(skip)]")
         .field_attribute("StepRecord.no_signal", "#[serde(skip)]")
         .field_attribute("StepRecord.timeline", "#[serde(skip)]");
     for message in REPORTED {

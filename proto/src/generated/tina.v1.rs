@@ -871,6 +871,20 @@ pub struct StepResult {
     /// Advantages that were given per token are averaged.
     #[prost(double, repeated, tag = "6")]
     pub advantages: ::prost::alloc::vec::Vec<f64>,
+    /// As in StepRecord, for the learner's metrics.
+    #[prost(string, repeated, tag = "7")]
+    pub unmeasured: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "8")]
+    pub other_metrics: ::prost::alloc::vec::Vec<MetricValue>,
+}
+/// A measured metric that has no field of its own.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MetricValue {
+    /// The name in docs/metrics.md, with its prefix "learner." or "evals.".
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub value: f64,
 }
 /// How far the learner's log-probs of a completion's tokens are from those recorded at sampling.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3173,7 +3187,7 @@ pub struct StepRecord {
     #[prost(double, tag = "49")]
     pub reward_max: f64,
     /// Older journals don't have the fields from here on.
-    /// The fields that hold a 0 only because they weren't measured, such as "learner.kl".
+    /// The fields that weren't measured and only hold a placeholder, usually 0, such as "learner.kl".
     #[prost(string, repeated, tag = "50")]
     pub unmeasured: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The fraction of scored completions that were correct, and the same among those that weren't
@@ -3205,6 +3219,10 @@ pub struct StepRecord {
     #[prost(uint32, tag = "59")]
     #[serde(skip)]
     pub max_tokens_limit: u32,
+    /// The step's other measured metrics, including those of the learner.
+    #[prost(message, repeated, tag = "61")]
+    #[serde(skip)]
+    pub other_metrics: ::prost::alloc::vec::Vec<MetricValue>,
 }
 /// What one worker did since the previous step.
 #[derive(serde::Serialize)]
@@ -3359,6 +3377,10 @@ pub struct EvalRecord {
     /// for `seconds` and `tokens`.
     #[prost(message, repeated, tag = "60")]
     pub suites: ::prost::alloc::vec::Vec<SuiteRecord>,
+    /// The other metrics that were measured on the held-out examples.
+    #[prost(message, repeated, tag = "61")]
+    #[serde(skip)]
+    pub other_metrics: ::prost::alloc::vec::Vec<MetricValue>,
 }
 /// The results on one of eval.suites. Fields without a comment are like those of EvalRecord.
 #[derive(serde::Serialize)]

@@ -3,6 +3,7 @@
 use std::{path::Path, process::Stdio};
 
 use tina_config::RunConfig;
+use tina_metrics::Metric;
 use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::Failure;
@@ -61,6 +62,6 @@ pub(super) fn seconds_per_step(file: &Path, config: &RunConfig) -> Result<f64, F
     // The last step also computes the held-out loss, so the quicker one is the typical one.
     Ok(timed
         .iter()
-        .map(|step| step.seconds_total)
+        .map(|step| step.amount(Metric::SecondsTotal))
         .fold(f64::INFINITY, f64::min))
 }

@@ -3,14 +3,13 @@
 use std::{collections::BTreeMap, path::Path};
 
 use serde_json::Value;
+use tina_metrics::{Metric, json, wire};
 use tina_proto::v1::{self, WorkerState};
 use tina_results::{
-    advice::notes::{has_completions, percent},
+    advice::notes::percent,
     answers::labels_text,
     measure::{self, Measure, format_rewards},
     summary::best_step,
-    unmeasured::blank_empty_averages,
-    unscored::{blank_eval, blank_step, has_reward},
     words,
 };
 
@@ -259,23 +258,26 @@ fn add_learner(lines: &mut Vec<String>, status: &v1::RunStatus) {
 
 /// Adds the reward curve, the last step and the evaluations.
 fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
-    let sampled = status.tail.iter().filter(|step| has_reward(step));
-    let sampled: Vec<&v1::StepRecord> = sampled.collect();
-    if let [first, .., last] = *sampled {
-        let rewards: Vec<f64> = sampled.iter().map(|step| step.reward_mean).collect();
-        let [from, to] = format_rewards([first.reward_mean, last.reward_mean]);
+    let mut steps = Vec::new();
+    let mut rewards = Vec::new();
+    for record in wire::recent_steps(status) {
+        if let Some(reward) = record.get(Metric::RewardMean) {
+            steps.push(record.step);
+            rewards.push(reward);
+        }
+    }
+    if let ([first, .., last], [from, .., to]) = (&*steps, &*rewards) {
+        let [from, to] = format_rewards([*from, *to]);
+        let curve = records::curve(&rewards);
         lines.push(format!(
-            "reward {} {from} (step {}) to {to} (step {})",
-            records::curve(&rewards),
-            first.step,
-            last.step
+            "reward {curve} {from} (step {first}) to {to} (step {last})"
         ));
     }
-    if let Some(last) = status.tail.last() {
-        lines.push(step_line::format(last, status.steps, 0.0));
-        lines.push(records::step_timing(last));
-        if has_completions(last) {
-            lines.extend(last.learner.as_ref().map(records::log_prob_difference));
+    if let Some(last) = wire::recent_steps(status).next_back() {
+        lines.push(step_line::format(&last, status.steps, 0.0));
+        lines.push(records::step_timing(&last));
+        if last.has_completions() {
+            lines.push(records::log_prob_difference(&last));
         }
     }
     add_evaluations(lines, measure::current(&status.evals));
@@ -310,14 +312,10 @@ fn add_evaluations(lines: &mut Vec<String>, evals: &[v1::EvalRecord]) {
 
 /// Converts the status to JSON, with the field names of `proto/tina/v1/status.proto`. Digests are
 /// hexadecimal.
-pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
-    let mut shown = status.clone();
-    shown.tail.iter_mut().for_each(blank_step);
-    shown.tail.iter_mut().for_each(blank_empty_averages);
-    shown.evals.iter_mut().for_each(blank_eval);
-    let mut json = serde_json::to_value(shown)?;
+pub(crate) fn to_json(status: &v1::RunStatus) -> Value {
+    let mut json = json::status(status);
     json["phase"] = records::phase(status).into();
-    Ok(json)
+    json
 }
 
 /// Formats the percentage of the worker's KV cache that is in use, or a dash if the cache has no
@@ -399,7 +397,7 @@ mod tests {
             ),
             "{page}"
         );
-        let json = to_json(&status).unwrap();
+        let json = to_json(&status);
         assert_eq!(json["version"]["digest"], "ab".repeat(32));
         assert_eq!(json["workers"][0]["slots_used"], 12);
         assert_eq!(json["learner"], Value::Null);
@@ -453,18 +451,19 @@ mod tests {
 
     #[test]
     fn a_step_that_compared_nothing_claims_no_difference() {
-        let learned = |tokens_trained| v1::StepRecord {
-            learner: Some(v1::StepMetrics {
-                tokens_trained,
+        let learned = |metrics| {
+            v1::StepRecord::from(tina_metrics::StepRecord {
+                metrics,
                 ..Default::default()
-            }),
-            ..Default::default()
+            })
         };
+        let idle = [(Metric::TokensTrained, 0.0)];
+        let trained = [(Metric::TokensTrained, 7.0), (Metric::LogprobDiffMax, 0.0)];
         let status = v1::RunStatus {
-            tail: vec![learned(0), learned(7)],
+            tail: vec![learned(idle.into()), learned(trained.into())],
             ..Default::default()
         };
-        let tail = &to_json(&status).unwrap()["tail"];
+        let tail = &to_json(&status)["tail"];
         assert_eq!(tail[0]["learner"]["logprob_diff_max"], Value::Null);
         assert_eq!(tail[1]["learner"]["logprob_diff_max"], 0.0);
     }

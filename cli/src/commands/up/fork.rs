@@ -190,7 +190,7 @@ pub(super) fn needs_other_settings(config: &RunConfig) -> bool {
     matches!(ending(config, &journal), Some(EndReason::NoSignal(_)))
         && last
             .iter()
-            .all(|step| step.no_signal() != NoSignal::NotJudged)
+            .all(|step| step.no_signal != NoSignal::NotJudged)
 }
 
 fn ending(config: &RunConfig, journal: &JournalReader) -> Option<EndReason> {

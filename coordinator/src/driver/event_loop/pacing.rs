@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tina_base::{RoundId, Version, threads};
 use tina_data::Prompt;
+use tina_metrics::{Metric, wire};
 use tina_run::{StopCause, adapters::AdapterChange};
 use tina_scheduler::{EvalDone, Event, StepDone};
 use tokio::sync::oneshot;
@@ -115,8 +116,10 @@ impl EventLoop {
 
         Some(CallerEvent::Step {
             step: done.record.step,
-            seconds: done.record.seconds_total,
-            learner: done.record.learner.map(Box::new),
+            seconds: done.record.amount(Metric::SecondsTotal),
+            learner: wire::step_result(&done.record.metrics)
+                .metrics
+                .map(Box::new),
             examples,
             completions: ScoredCompletion::from_groups(&done.groups, prompts),
         })

@@ -113,9 +113,10 @@ impl ModeParts {
             provenance::open_adapters(config, text, origin, folder, journal, resumed, results)
                 .await?;
         let events = channels.events.clone();
-        let (trackers, tracker_tasks) = Trackers::start(config, folder, journal, move |text| {
-            let _ = events.send(crate::RunEvent::Note(text)); // There may be no subscriber.
-        });
+        let (trackers, tracker_tasks) =
+            Trackers::start(config, folder.path(), journal, move |text| {
+                let _ = events.send(crate::RunEvent::Note(text)); // There may be no subscriber.
+            });
 
         let initial_adapter = origin.initial_adapter.as_ref();
         let input_warnings = provenance::warnings(config, &training);

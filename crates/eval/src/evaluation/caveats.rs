@@ -2,7 +2,7 @@
 
 use tina_config::PromptStyle;
 use tina_data::{Prompt, PromptFrame, PromptRenderer, suites::Suite};
-use tina_results::{advice::caveats, summary::is_selected};
+use tina_results::advice::caveats;
 use tina_run::{
     journal::JournalReader,
     open::{
@@ -108,14 +108,18 @@ fn cut_short(options: &EvaluationOptions, suite: &Suite) -> Option<String> {
 }
 
 fn selection(subject: &Subject, journal: &JournalReader) -> Result<Option<String>, EvalError> {
-    let evals = journal.evals()?;
-    let is_best = |step| is_selected(&evals, step);
-    let mut adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
-    // An improved adapter has no step, and starts from the best one.
-    if !adapters.any(|adapter| adapter.is_own && adapter.step.is_none_or(is_best)) {
-        return Ok(None);
+    let adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
+    for adapter in adapters.filter(|adapter| adapter.is_own) {
+        // An improved adapter has no step, and starts from the best one.
+        let is_selected = match adapter.step {
+            Some(step) => journal.is_selected(step)?,
+            None => true,
+        };
+        if is_selected {
+            return Ok(caveats::selection(&journal.evals()?));
+        }
     }
-    Ok(caveats::selection(&evals))
+    Ok(None)
 }
 
 /// Returns a suite's prompts as the run would have rendered them, whichever prompt style the

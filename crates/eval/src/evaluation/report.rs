@@ -3,26 +3,26 @@
 use std::{path::Path, sync::Arc};
 
 use serde::Serialize;
+use serde_json::{Map, Value};
 use tina_base::{
     atomic_file::replace_file,
     digest::{Digest, hex},
 };
 use tina_config::{PromptStyle, RunConfig};
 use tina_data::Prompt;
+use tina_metrics::json;
 use tina_proto::v1;
-use tina_records::{by_source, find_repeats, labels_of, task_metrics, unscored_share};
+use tina_records::evaluation::{EvaluatedCompletion, EvaluatedRow, Evaluation};
 use tina_reply::{ParsedReply, ReasoningMode, ReplyFormat};
 use tina_results::{
     measure::{Measure, format_rewards},
     outcome::{Outcome, deciding_reward},
     repeats::Repeats,
-    statistics::{self, Estimate, Tally, Verdict, mean},
+    statistics::{self, Estimate, Verdict, mean},
+    summary::accuracy_of,
     unscored::short_reason,
 };
-use tina_reward::{
-    Verifier,
-    task::{Output, TaskName},
-};
+use tina_reward::{Verifier, task::TaskName};
 use tina_run::{
     folder::FolderError,
     journal::{EvalCompletion, JournalError, JournalReader},
@@ -69,6 +69,9 @@ pub struct SuiteReport {
     /// The metrics of `data.task`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub metrics: Vec<v1::TaskMetric>,
+    /// The declared metrics that have no field here.
+    #[serde(flatten)]
+    pub other_metrics: Map<String, Value>,
     pub tokens: u64,
     /// The part of the adapter's evaluation time that is attributed to this suite, in proportion to
     /// the suite's token count.
@@ -201,7 +204,7 @@ pub(super) fn read(
             continue;
         };
         let suites = suites(&reader, record.step, asked)?;
-        let own = Measure::from_outcomes(outcomes(config, &suites).iter().flatten());
+        let own = evaluation(config, &suites).measure();
         report.measure = report.measure.merge(own);
         evaluated.push(AdapterResults {
             name,
@@ -253,26 +256,22 @@ fn suites(
     Ok(sizes.iter().map(suite).collect())
 }
 
-/// Finds the repeats among the rows of some suites, and counts the completions of each example.
-fn tally(config: &RunConfig, suites: &[SuiteResults]) -> (Repeats, Vec<Tally>) {
-    let rows = || suites.iter().flat_map(|suite| &suite.examples);
-    let repeats = find_repeats(config, rows().map(|row| Some(&*row.prompt)));
-    let of_row =
-        |row: &ScoredExample| Tally::from_outcomes(row.answers.iter().map(|one| one.correct));
-    let rows: Vec<Tally> = rows().map(of_row).collect();
-    let tallies = repeats.merge(&rows, config.eval.temperature);
-    (repeats, tallies)
-}
-
-/// Returns the outcomes of the completions of each example of some suites.
-fn outcomes(config: &RunConfig, suites: &[SuiteResults]) -> Vec<Vec<Outcome>> {
-    let rows: Vec<&ScoredExample> = suites.iter().flat_map(|suite| &suite.examples).collect();
-    let repeats = find_repeats(config, rows.iter().map(|row| Some(&*row.prompt)));
-    let of_example = |own: &[usize]| {
-        let completions = own.iter().flat_map(|row| &rows[*row].answers);
-        completions.map(|one| one.outcome(Some(config))).collect()
-    };
-    repeats.examples().map(of_example).collect()
+/// Pools the rows of some suites.
+fn evaluation<'a>(config: &'a RunConfig, suites: &'a [SuiteResults]) -> Evaluation<'a> {
+    let mut rows = Vec::new();
+    for example in suites.iter().flat_map(|suite| &suite.examples) {
+        let completions = example.answers.iter().map(|one| EvaluatedCompletion {
+            text: &one.text,
+            tokens: one.tokens,
+            is_truncated: one.truncated,
+            outcome: one.outcome(Some(config)),
+        });
+        rows.push(EvaluatedRow {
+            prompt: Some(&example.prompt),
+            completions: completions.collect(),
+        });
+    }
+    Evaluation::new(rows, config)
 }
 
 impl AdapterResults<'_> {
@@ -335,11 +334,11 @@ impl AdapterResults<'_> {
 
         let mut changes = Vec::new();
         for (suite, sides) in compared {
-            let [new, old] = sides.map(|suites| tally(config, suites).1);
-            let Some(difference) = statistics::difference(&new, &old) else {
+            let [new, old] = sides.map(|suites| evaluation(config, suites));
+            let Some(difference) = statistics::difference(&new.tallies, &old.tallies) else {
                 continue;
             };
-            let [new, old] = sides.map(|suites| outcomes(config, suites));
+            let [new, old] = [new.outcomes, old.outcomes];
             let mean_reward = measure
                 .is_graded()
                 .then(|| measure.reward_difference(&new, &old))
@@ -425,55 +424,32 @@ impl SuiteResults {
         majority::at_powers(&votes)
     }
 
-    fn outputs(&self, reasoning: ReasoningMode) -> Vec<Output<'_>> {
-        let outputs = self.examples.iter().flat_map(|example| {
-            example.answers.iter().map(move |answer| Output {
-                input: &example.prompt.input,
-                is_correct: answer.correct,
-                ..Output::new(
-                    &ParsedReply::new(
-                        &answer.text,
-                        &example.prompt.text,
-                        &self.reply_format,
-                        reasoning,
-                    ),
-                    &example.prompt.reference,
-                )
-            })
-        });
-        outputs.collect()
-    }
-
     fn report(&self, config: &RunConfig, measure: Measure, seconds_per_token: f64) -> SuiteReport {
-        let (task, tokens) = (self.task(config), self.tokens());
-        let (repeats, tallies) = tally(config, std::slice::from_ref(self));
-        let prompts = || {
-            repeats
-                .examples()
-                .map(|rows| &*self.examples[rows[0]].prompt)
-        };
-        let references = prompts().map(|prompt| prompt.reference.clone());
-        let count = self.answers().count().max(1) as f64;
-        let truncated = self.answers().filter(|answer| answer.truncated);
-        let seconds = seconds_per_token * tokens as f64;
-        let outcomes = outcomes(config, std::slice::from_ref(self));
+        let evaluation = evaluation(config, std::slice::from_ref(self));
+        let record = evaluation.record(self.task(config), &self.reply_format);
+        let examples = record.problems as usize;
+        let seconds = seconds_per_token * record.tokens as f64;
 
         SuiteReport {
             suite: self.name.clone(),
-            problems: tallies.len(),
-            repeated_rows: self.examples.len() - tallies.len(),
-            pass_at_1: statistics::pass_at_1(&tallies),
-            mean_reward: measure.is_graded().then(|| measure.mean_reward(&outcomes)),
-            pass_at_k: statistics::pass_at_powers(&tallies),
-            maj_at_k: self.majority(config, &repeats),
-            sources: by_source(prompts().zip(tallies.iter().copied())),
-            length_mean: tokens as f64 / count,
-            truncated_share: truncated.count() as f64 / count,
+            problems: examples,
+            repeated_rows: self.examples.len() - examples,
+            pass_at_1: accuracy_of(&record),
+            mean_reward: measure
+                .is_graded()
+                .then(|| measure.mean_reward(&evaluation.outcomes)),
+            other_metrics: json::other_eval_metrics(&record),
+            pass_at_k: record.pass_at_k,
+            maj_at_k: self.majority(config, &evaluation.repeats),
+            sources: record.sources,
+            length_mean: record.completion_tokens_mean,
+            truncated_share: record.truncated_share,
+            // This counts the completions without a total reward, and the record those without `eval.reward`.
             not_judged: self.answers().filter(|answer| !answer.judged).count(),
-            unscored_share: mean(outcomes.iter().map(|own| unscored_share(own))),
-            labels: labels_of(task, references.zip(tallies)),
-            metrics: task_metrics(task, self.outputs(config.reasoning_mode())),
-            tokens,
+            unscored_share: record.unscored_share,
+            labels: record.labels,
+            metrics: record.metrics,
+            tokens: record.tokens,
             seconds,
             cost_usd: seconds * (config.cost.usd_per_hour / 3600.0),
         }

@@ -2,11 +2,12 @@
 //! names the fastest and the cheapest layout of the run's devices.
 
 use tina_config::RunConfig;
-use tina_proto::v1::{PhaseTimes, StepRecord};
+use tina_metrics::{Metric, StepRecord};
+use tina_proto::v1::PhaseTimes;
 use tina_reward::RewardKind;
 
 use crate::{
-    advice::notes::{has_completions, percent},
+    advice::notes::percent,
     forecast::{Candidate, MeasuredRun, OFF_POLICY_CAVEAT, cheapest, fastest},
 };
 
@@ -18,7 +19,7 @@ const MIN_SAVING: f64 = 0.15;
 
 /// Returns the advice for the last of `steps`, or `None` if too few of them are timed RL steps.
 pub fn bottleneck(steps: &[StepRecord], config: &RunConfig) -> Option<String> {
-    let is_timed = |step: &&StepRecord| has_completions(step) && step.phases.is_some();
+    let is_timed = |step: &&StepRecord| step.has_completions() && step.phases.is_some();
     let recent = steps.iter().rev().take(RECENT_STEPS).take_while(is_timed);
     let recent: Vec<&StepRecord> = recent.collect();
     if recent.len() < MIN_STEPS {
@@ -105,8 +106,12 @@ fn layout_advice(recent: &[&StepRecord], config: &RunConfig) -> Option<String> {
 }
 
 fn sampling_remedy(newest: &StepRecord) -> String {
-    let saving = 1.0 - newest.sampling_with_extra_worker;
-    if newest.sampling_with_extra_worker > 0.0 && saving >= MIN_SAVING {
+    let saving = newest
+        .get(Metric::SamplingWithExtraWorker)
+        .map(|share| 1.0 - share);
+    if let Some(saving) = saving
+        && saving >= MIN_SAVING
+    {
         return format!(
             "Another rollout worker like the fastest, on its own GPU or machine, would shorten it by \
              about {}.",
@@ -124,8 +129,10 @@ fn training_remedy(recent: &[&StepRecord], config: &RunConfig) -> String {
         "Another learner rank on its own GPU or machine (learner.ranks = {}) would shorten it",
         ranks + 1
     );
-    let metrics = recent.iter().filter_map(|step| step.learner);
-    let tokens: u64 = metrics.map(|one| one.tokens_forwarded).sum();
+    let forwarded = recent
+        .iter()
+        .map(|step| step.amount(Metric::TokensForwarded));
+    let tokens = forwarded.sum::<f64>() as u64;
     let gradients = recent.len() as u64 * u64::from(config.algorithm.iterations.max(1));
     // Ranks divide the micro-batches of a gradient, so each needs one of its own.
     let per_rank = tokens / gradients / u64::from(ranks + 1);
@@ -183,7 +190,8 @@ fn scoring_remedy(config: &RunConfig) -> String {
 mod tests {
     use std::path::Path;
 
-    use tina_proto::v1::{RewardRecord, StepMetrics, WorkerActivity};
+    use tina_metrics::Metrics;
+    use tina_proto::v1::{RewardRecord, WorkerActivity};
 
     use super::*;
 
@@ -210,7 +218,7 @@ mod tests {
                 wait: 100.0,
                 ..Default::default()
             }),
-            sampling_with_extra_worker: 0.6,
+            metrics: Metrics::from([(Metric::SamplingWithExtraWorker, 0.6)]),
             ..Default::default()
         }
     }
@@ -229,31 +237,31 @@ mod tests {
     fn a_worker_is_suggested_only_if_the_forecast_gains_from_it() {
         let mut step = step(9.0, 0.0, 1.0);
         assert!(advice(&step, &[]).ends_with("would shorten it by about 40 %."));
-        step.sampling_with_extra_worker = 0.95;
+        step.metrics.set(Metric::SamplingWithExtraWorker, 0.95);
         assert!(advice(&step, &[]).contains("would hardly shorten it"));
     }
 
     #[test]
     fn a_rank_needs_a_micro_batch_of_its_own() {
         let with_tokens = |tokens_forwarded| StepRecord {
-            learner: Some(StepMetrics {
-                tokens_forwarded,
-                ..Default::default()
-            }),
+            metrics: Metrics::from([(Metric::TokensForwarded, tokens_forwarded)]),
             ..step(1.0, 0.0, 9.0)
         };
-        let many = advice(&with_tokens(4000), &[]);
+        let many = advice(&with_tokens(4000.0), &[]);
         assert!(many.ends_with("(learner.ranks = 2) would shorten it."));
-        assert!(advice(&with_tokens(900), &[]).contains("micro_batch_tokens"));
+        assert!(advice(&with_tokens(900.0), &[]).contains("micro_batch_tokens"));
     }
 
     /// Returns a step of 64 completions whose one worker, on the learner's device, samples for 6 s.
     fn measured_step(passes: u32, fixed_pass_seconds: f64) -> StepRecord {
         let mut step = step(6.0, 0.0, 4.0);
         step.phases.as_mut().unwrap().evaluate = 0.0;
-        step.completion_tokens_mean = f64::from(passes / 2);
-        step.completion_tokens_max = passes;
-        step.tokens_sampled = 64 * u64::from(passes / 2);
+        step.metrics
+            .set(Metric::CompletionTokensMean, f64::from(passes / 2));
+        step.metrics
+            .set(Metric::CompletionTokensMax, f64::from(passes));
+        step.metrics
+            .set(Metric::TokensSampled, 64.0 * f64::from(passes / 2));
         step.activity = vec![WorkerActivity {
             busy_seconds: 6.0,
             passes: passes.into(),
@@ -300,17 +308,14 @@ mod tests {
     #[test]
     fn a_cpu_learner_that_reuses_activations_would_lose_them_to_staleness() {
         let mut step = measured_step(1000, 0.005);
-        step.learner = Some(StepMetrics {
-            seconds_backward: 4.0,
-            ..Default::default()
-        });
+        step.metrics.set(Metric::SecondsBackward, 4.0);
         assert!(!advice(&step, &[]).contains("layout"));
     }
 
     #[test]
-    fn records_of_older_releases_suggest_no_pipelining() {
+    fn records_without_passes_suggest_no_pipelining() {
         let mut step = measured_step(0, 0.0);
-        step.completion_tokens_mean = 500.0;
+        step.metrics.set(Metric::CompletionTokensMean, 500.0);
         assert!(!advice(&step, &[]).contains("layout"));
     }
 }

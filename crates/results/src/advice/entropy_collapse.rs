@@ -1,11 +1,11 @@
 //! Notices that a run has lost its learning signal because the policy stopped exploring.
 
 use tina_config::{RECOMMENDED_ENTROPY_BONUS, RECOMMENDED_SELF_IMITATION};
-use tina_proto::v1::StepRecord;
+use tina_metrics::{Metric, StepRecord};
 
 use crate::advice::{
-    history::History,
-    notes::{Cause, Note, has_completions, percent},
+    history::{History, mean_over},
+    notes::{Cause, Note, percent},
 };
 
 /// The entropy has collapsed below this fraction of its first value.
@@ -25,7 +25,7 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
         return None;
     }
 
-    let is_rl = |step: &StepRecord| config.stage(step.step).is_rl() && has_completions(step);
+    let is_rl = |step: &StepRecord| config.stage(step.step).is_rl() && step.has_completions();
     let steps = &history.steps[history.steps.iter().position(is_rl)?..];
     let size = history.recent.len().min(steps.len() / 2).max(1);
     let first = entropy(&steps[..size])?;
@@ -33,9 +33,9 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
     let last = steps.windows(size).rev().find_map(entropy)?;
     let at_best = steps
         .chunks_exact(size)
-        .map(without_signal)
+        .filter_map(without_signal)
         .reduce(f64::min)?;
-    let now = without_signal(history.recent);
+    let now = without_signal(history.recent)?;
     if last > COLLAPSED * first || 1.0 - now >= MAX_SIGNAL_LEFT * (1.0 - at_best) {
         return None;
     }
@@ -60,17 +60,10 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
     )))
 }
 
-/// Averages the entropy over the steps that have measured it.
 fn entropy(steps: &[StepRecord]) -> Option<f64> {
-    let all = steps.iter().filter_map(|step| Some(step.learner?.entropy));
-    let measured = Vec::from_iter(all.filter(|nats| *nats > 0.0));
-    (!measured.is_empty()).then(|| measured.iter().sum::<f64>() / measured.len() as f64)
+    mean_over(steps, Metric::Entropy)
 }
 
-fn without_signal(steps: &[StepRecord]) -> f64 {
-    steps
-        .iter()
-        .map(|step| step.groups_without_signal)
-        .sum::<f64>()
-        / steps.len() as f64
+fn without_signal(steps: &[StepRecord]) -> Option<f64> {
+    mean_over(steps, Metric::GroupsWithoutSignal)
 }

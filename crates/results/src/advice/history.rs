@@ -1,13 +1,15 @@
 //! The records from which a run is diagnosed.
 
 use tina_config::RunConfig;
-use tina_proto::v1::{EvalRecord, StepRecord};
+use tina_metrics::{Metric, StepRecord};
+use tina_proto::v1::EvalRecord;
 
 use crate::{
     advice::{
-        notes::{LOOK_BACK, has_completions},
+        notes::LOOK_BACK,
         rescue::{Audience, Rescue},
     },
+    statistics::mean_if_any,
     summary::{comparable, since_last_change},
     words,
 };
@@ -42,7 +44,7 @@ impl<'a> History<'a> {
         let count = (steps.len() / 5)
             .clamp(MIN_STEPS, MAX_RECENT_STEPS)
             .max(RECENT_GROUPS.div_ceil(groups_per_step(config)));
-        let mut sampled = last(steps, count).rsplit(|step| !has_completions(step));
+        let mut sampled = last(steps, count).rsplit(|step| !step.has_completions());
         Self {
             steps,
             recent: sampled.next().unwrap_or_default(),
@@ -63,13 +65,13 @@ impl<'a> History<'a> {
     }
 
     /// Averages a metric over the recent steps that have it.
-    pub(super) fn mean<T: Into<Option<f64>>>(&self, of: impl Fn(&StepRecord) -> T) -> Option<f64> {
-        let values: Vec<f64> = self
-            .recent
-            .iter()
-            .filter_map(|step| of(step).into())
-            .collect();
-        (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
+    pub(super) fn mean(&self, metric: Metric) -> Option<f64> {
+        mean_over(self.recent, metric)
+    }
+
+    /// Works like [`Self::mean`], for a figure that is derived from a step.
+    pub(super) fn mean_of(&self, of: impl Fn(&StepRecord) -> Option<f64>) -> Option<f64> {
+        mean_if_any(self.recent.iter().filter_map(of))
     }
 
     /// Returns a phrase such as `in the last 5 steps`.
@@ -96,6 +98,11 @@ impl<'a> History<'a> {
             "completions"
         }
     }
+}
+
+/// Averages a metric over the steps that have it.
+pub(super) fn mean_over(steps: &[StepRecord], metric: Metric) -> Option<f64> {
+    mean_if_any(steps.iter().filter_map(|step| step.get(metric)))
 }
 
 fn groups_per_step(config: Option<&RunConfig>) -> usize {

@@ -1,7 +1,8 @@
 //! Notices that the model gives the same few answers to all prompts.
 
 use tina_config::RunConfig;
-use tina_proto::v1::{CommonAnswer, StepRecord};
+use tina_metrics::{Metric, StepRecord};
+use tina_proto::v1::CommonAnswer;
 
 use crate::{
     advice::{
@@ -24,7 +25,8 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
     let (answers, share) = few_answers(history.recent)?;
     // Completions that are cut off after the same opening have given no answer yet.
     let newest = history.recent.last()?;
-    if newest.truncated_share >= NEARLY_ALL && is_initial(history) && newest.accuracy <= Some(0.0) {
+    let is_cut_off = newest.get(Metric::TruncatedShare) >= Some(NEARLY_ALL);
+    if is_cut_off && is_initial(history) && newest.get(Metric::Accuracy) <= Some(0.0) {
         return None;
     }
 

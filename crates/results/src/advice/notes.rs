@@ -4,7 +4,8 @@
 //! A note states recorded facts, and names a cause only if they show it. A healthy run gets none.
 
 use tina_config::RunConfig;
-use tina_proto::v1::{EvalRecord, NoSignal, StepRecord};
+use tina_metrics::StepRecord;
+use tina_proto::v1::{EvalRecord, NoSignal};
 
 pub use crate::advice::rescue::Audience;
 use crate::{
@@ -151,7 +152,7 @@ pub fn no_signal_reason(
         recent: &steps[steps.len().saturating_sub(streak)..],
         ..History::new(Audience::Operator, steps, evals, Some(config))
     };
-    let reason = match history.recent.last()?.no_signal() {
+    let reason = match history.recent.last()?.no_signal {
         NoSignal::Unspecified => return None,
         NoSignal::Alike | NoSignal::Solved if config.learns_from_equal_rewards() => return None,
         NoSignal::Alike | NoSignal::Solved if signal::is_solved(history) => {
@@ -174,12 +175,6 @@ pub fn no_signal_reason(
         .unwrap_or_else(|| signal::equal_rewards(history));
     let how = "--resume accepts an edited reward program. Other changes need a fork or a new run.";
     Some((reason, format!("{}\n{how}", note.text)))
-}
-
-/// Whether completions were sampled for a step. This is false for SFT steps and for steps of the
-/// Tinker API.
-pub fn has_completions(step: &StepRecord) -> bool {
-    !step.rewards.is_empty()
 }
 
 /// The mean of the reward with this name in a step, unless it scored no completion.

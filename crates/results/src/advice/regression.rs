@@ -119,7 +119,8 @@ mod tests {
         let mut graded = evals(&[0.0, 0.0]);
         for (eval, mean) in graded.iter_mut().zip([0.6, 0.3]) {
             let (low, high) = (mean - 0.1, mean + 0.1);
-            eval.reward = Some(MeanReward { mean, low, high });
+            eval.own_reward = Some(MeanReward { mean, low, high });
+            eval.reward_range = Some(Measure::default().into_graded().range());
         }
         let text = note(&graded, None).unwrap();
         assert!(

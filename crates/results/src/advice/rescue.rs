@@ -4,13 +4,11 @@ use std::fmt::Display;
 
 use tina_base::shell;
 use tina_config::{CONFIG_FILE, RunConfig};
-use tina_proto::v1::{EvalRecord, StepRecord};
+use tina_metrics::{Metric, StepRecord};
+use tina_proto::v1::EvalRecord;
 
 use crate::{
-    advice::{
-        notes::{has_completions, reward_mean},
-        trend::Curve,
-    },
+    advice::{notes::reward_mean, trend::Curve},
     measure::Measure,
     outcome::{ACCURACY_METRIC, is_penalty},
     summary::best_step,
@@ -115,7 +113,7 @@ impl Rescue<'_> {
         Some(if has_accuracy { accuracy } else { name.clone() })
     }
 
-    /// The steps of earlier releases have a curve only for the sum of the rewards.
+    /// The sum of the rewards stands in if no step has the spread of the task's reward.
     pub(super) fn task_curve(&self) -> Curve {
         let own = self
             .task_reward()
@@ -126,9 +124,9 @@ impl Rescue<'_> {
 
     /// The policy change is about proportional to the learning rate.
     fn rate_factor(&self) -> f64 {
-        let sampled = self.steps.iter().filter(|step| has_completions(step));
+        let sampled = self.steps.iter().filter(|step| step.has_completions());
         let largest = sampled
-            .filter_map(|step| step.policy_change)
+            .filter_map(|step| step.get(Metric::PolicyChange))
             .fold(0.0, f64::max);
         (SAFE_POLICY_CHANGE / largest).clamp(MIN_FACTOR, MAX_FACTOR)
     }
@@ -140,6 +138,7 @@ mod tests {
 
     use rand::{Rng as _, SeedableRng as _};
     use rand_chacha::ChaCha8Rng;
+    use tina_metrics::Metrics;
     use tina_proto::v1::RewardRecord;
 
     use super::*;
@@ -156,10 +155,16 @@ mod tests {
     fn steps(rewards: &[f64]) -> Vec<StepRecord> {
         let step = |(step, &reward_mean): (u64, &f64)| StepRecord {
             step,
-            reward_mean,
-            reward_std: (reward_mean * (1.0 - reward_mean)).sqrt(),
+            metrics: Metrics::from([
+                (Metric::RewardMean, reward_mean),
+                (
+                    Metric::RewardStd,
+                    (reward_mean * (1.0 - reward_mean)).sqrt(),
+                ),
+                (Metric::RewardMin, 0.0),
+                (Metric::PolicyChange, 4.0),
+            ]),
             rewards: vec![RewardRecord::default()],
-            policy_change: Some(4.0),
             ..Default::default()
         };
         (1..).zip(rewards).map(step).collect()
@@ -202,9 +207,11 @@ mod tests {
         for (factor, shift) in [(1.0, 100.0), (1e-6, 0.0), (5.0, -1000.0)] {
             let mut collapse = steps(&[0.328, 0.797, 0.031, 0.0, 0.0]);
             for step in &mut collapse {
-                step.reward_mean = factor * step.reward_mean + shift;
-                step.reward_std *= factor;
-                step.reward_min = shift;
+                let [mean, std] =
+                    [Metric::RewardMean, Metric::RewardStd].map(|one| step.get(one).unwrap());
+                step.metrics.set(Metric::RewardMean, factor * mean + shift);
+                step.metrics.set(Metric::RewardStd, factor * std);
+                step.metrics.set(Metric::RewardMin, shift);
             }
             assert!(is_reported(&collapse, &config(&[])), "{factor} {shift}");
         }

@@ -1,12 +1,13 @@
 //! Notices a reward that fell, that never paid, or that can't score.
 
-use tina_proto::v1::{NoSignal, StepRecord};
+use tina_metrics::{Metric, StepRecord};
+use tina_proto::v1::NoSignal;
 use tina_reward::{Reward, RewardKind};
 
 use crate::{
     advice::{
         history::{History, MIN_STEPS},
-        notes::{Cause, Note, has_completions, percent, reward_mean},
+        notes::{Cause, Note, percent, reward_mean},
         rescue::{Audience, Rescue},
         signal,
         trend::{Curve, Fall},
@@ -134,7 +135,11 @@ pub(super) fn has_never_paid(steps: &[StepRecord], reward: &Reward) -> bool {
 /// Names the rewards that never paid while another one hides that.
 pub(super) fn dead(history: &History<'_>) -> Option<Note> {
     let rescue = history.rescue?;
-    let is_hidden = history.steps.iter().any(|step| step.reward_mean != 0.0);
+    let is_hidden = history
+        .steps
+        .iter()
+        .filter_map(|step| step.get(Metric::RewardMean))
+        .any(|mean| mean != 0.0);
     if !is_hidden || history.recent.len() < MIN_STEPS {
         return None;
     }
@@ -152,10 +157,10 @@ pub(super) fn dead(history: &History<'_>) -> Option<Note> {
     }
     // If nothing else gives a signal either, there is no reason to wait for more groups.
     let is_stalled =
-        history.mean(|step| step.groups_without_signal) == Some(1.0) && history.has_enough_groups();
+        history.mean(Metric::GroupsWithoutSignal) == Some(1.0) && history.has_enough_groups();
     let needed = if is_stalled { 1.0 } else { MIN_DEAD_GROUPS };
     names.retain(|name| curve(name).groups() >= needed);
-    // The steps of earlier releases have a mean, but aren't part of the curve.
+    // A step without the reward's spread has a mean, but isn't part of the curve.
     names.retain(|name| {
         let mut means = history
             .steps
@@ -172,7 +177,7 @@ pub(super) fn dead(history: &History<'_>) -> Option<Note> {
     let first = history
         .steps
         .iter()
-        .find(|step| has_completions(step))?
+        .find(|step| step.has_completions())?
         .step;
     // A program may be a penalty, even if it was taken for `eval.reward`.
     let is_verifier =
@@ -189,8 +194,8 @@ pub(super) fn dead(history: &History<'_>) -> Option<Note> {
 
 pub(super) fn unscored(history: &History<'_>) -> Option<Note> {
     // If a whole step is lost, that is no chance.
-    let is_outage = history.recent.last()?.no_signal() == NoSignal::NotJudged;
-    let share = history.mean(worst_unscored_share)?;
+    let is_outage = history.recent.last()?.no_signal == NoSignal::NotJudged;
+    let share = history.mean_of(|step| Some(worst_unscored_share(step)))?;
     let is_frequent = history.recent.len() >= MIN_STEPS && share >= MIN_UNSCORED_SHARE;
     (is_frequent || is_outage && share > 0.0).then(|| {
         Cause::Unscored.note(format!(

@@ -1,12 +1,13 @@
 //! Explains why most groups have zero advantage: they are all correct, all wrong, truncated or identical.
 
 use tina_config::RunConfig;
+use tina_metrics::Metric;
 use tina_proto::v1::NoSignal;
 
 use crate::{
     advice::{
         entropy_collapse,
-        history::History,
+        history::{History, mean_over},
         mode_collapse::few_answers,
         notes::{Cause, Note, SOLVED, percent, reward_mean},
         rewards::has_never_paid,
@@ -31,7 +32,7 @@ pub(super) const TOO_HARD_ADVICE: &str = "Check that a correct completion gets i
 
 pub(super) fn note(history: &History<'_>) -> Option<Note> {
     // Groups that lack scores have no signal either, and another note has the remedy for that.
-    if !history.has_enough_groups() || history.mean(|step| step.unscored_share)? >= 0.5 {
+    if !history.has_enough_groups() || history.mean(Metric::UnscoredShare)? >= 0.5 {
         return None;
     }
     if let Some(note) = truncation(history) {
@@ -46,7 +47,7 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
         Cause::TooHard => MIN_WITHOUT_SIGNAL_IF_HARD,
         _ => MIN_WITHOUT_SIGNAL,
     };
-    (history.mean(|step| step.groups_without_signal)? >= threshold).then_some(note)
+    (history.mean(Metric::GroupsWithoutSignal)? >= threshold).then_some(note)
 }
 
 /// Whether the recent steps have left nothing to learn.
@@ -54,19 +55,9 @@ pub(super) fn is_solved(history: &History<'_>) -> bool {
     let is_perfect = history
         .recent
         .iter()
-        .all(|step| step.no_signal() == NoSignal::Solved);
-    (is_perfect || accuracy(history) >= Some(SOLVED)) && !may_measure_only_a_format(history)
-}
-
-fn accuracy(history: &History<'_>) -> Option<f64> {
-    if let Some(accuracy) = history.mean(|step| step.accuracy) {
-        return Some(accuracy);
-    }
-    // Earlier releases didn't record it.
-    let config = history.config?;
-    let reward = config.reward.get(config.eval_reward())?;
-    let mean = history.mean(|step| reward_mean(step, &reward.name))?;
-    reward.kind.rule().measures_accuracy().then_some(mean)
+        .all(|step| step.no_signal == NoSignal::Solved);
+    (is_perfect || history.mean(Metric::Accuracy) >= Some(SOLVED))
+        && !may_measure_only_a_format(history)
 }
 
 /// Whether the reward that defines "correct" is only one of several, of which another never pays.
@@ -84,7 +75,7 @@ fn may_measure_only_a_format(history: &History<'_>) -> bool {
 fn reached_top(history: &History<'_>) -> Option<String> {
     let measure = Measure::from_step(history.recent.last()?);
     let name = history.rescue?.task_reward()?;
-    let mean = history.mean(|step| reward_mean(step, &name))?;
+    let mean = history.mean_of(|step| reward_mean(step, &name))?;
     let [highest] = format_rewards([measure.range().highest?]);
     measure
         .is_below(measure.floor() + SOLVED * measure.span(), mean)
@@ -102,22 +93,20 @@ pub(super) fn equal_rewards(history: &History<'_>) -> Note {
 
 /// Says what the groups without a signal have in common.
 fn by_correctness(history: &History<'_>) -> Note {
-    let share = history
-        .mean(|step| step.groups_without_signal)
-        .unwrap_or(0.0);
+    let share = history.mean(Metric::GroupsWithoutSignal).unwrap_or(0.0);
     let symptom = format!(
         "{} of groups had no learning signal {}, because all their {} got the same reward.",
         percent(share),
         history.lately(),
         history.rollouts()
     );
-    let correct = history.mean(|step| step.groups_all_correct).unwrap_or(0.0);
-    let wrong = history.mean(|step| step.groups_all_wrong).unwrap_or(0.0);
+    let correct = history.mean(Metric::GroupsAllCorrect).unwrap_or(0.0);
+    let wrong = history.mean(Metric::GroupsAllWrong).unwrap_or(0.0);
     // The latest step knows the most about the reward's scale.
     let has_accuracy = history
         .recent
         .last()
-        .is_some_and(|step| step.accuracy.is_some());
+        .is_some_and(|step| step.get(Metric::Accuracy).is_some());
     if !has_accuracy && let Some(highest) = reached_top(history) {
         return Cause::TooEasy.note(format!(
             "{symptom} Nearly all got about {highest}, the highest score so far. If that is the best one, \
@@ -127,7 +116,7 @@ fn by_correctness(history: &History<'_>) -> Note {
 
     let is_doubtful = correct > wrong && may_measure_only_a_format(history);
     if !has_accuracy || is_doubtful || correct + wrong < share / 2.0 {
-        let [mean] = format_rewards([history.mean(|step| step.reward_mean).unwrap_or(0.0)]);
+        let [mean] = format_rewards([history.mean(Metric::RewardMean).unwrap_or(0.0)]);
         return Cause::EqualRewards.note(format!(
             "{symptom} The mean reward was {mean}. Read some groups in the dashboard, and check that \
              the reward tells better {} from worse ones.",
@@ -174,7 +163,7 @@ fn by_correctness(history: &History<'_>) -> Note {
 pub(super) fn low_temperature(history: &History<'_>) -> Option<Note> {
     let rescue = history.rescue?;
     let temperature = rescue.config.sampling.temperature;
-    let identical = history.mean(|step| step.groups_identical)?;
+    let identical = history.mean(Metric::GroupsIdentical)?;
     if temperature >= LOW_TEMPERATURE
         || is_solved(history)
         || rescue.config.learns_from_equal_rewards()
@@ -194,10 +183,10 @@ pub(super) fn low_temperature(history: &History<'_>) -> Option<Note> {
 }
 
 pub(super) fn truncation(history: &History<'_>) -> Option<Note> {
-    let share = history.mean(|step| step.truncated_share)?;
+    let share = history.mean(Metric::TruncatedShare)?;
     // If truncation has only just begun, the policy may be diverging, which the next steps will show.
     let older = &history.recent[..(history.recent.len() / 2).max(1)];
-    let before = older.iter().map(|step| step.truncated_share).sum::<f64>() / older.len() as f64;
+    let before = mean_over(older, Metric::TruncatedShare)?;
     if before < share / 2.0 {
         return None;
     }
@@ -217,7 +206,7 @@ fn truncation_harm(history: &History<'_>, share: f64) -> Option<String> {
     let is_cut_off = history
         .recent
         .iter()
-        .all(|step| step.no_signal() == NoSignal::CutOff);
+        .all(|step| step.no_signal == NoSignal::CutOff);
     let is_masked = history
         .config
         .is_some_and(|config| config.algorithm.mask_truncated);
@@ -225,10 +214,10 @@ fn truncation_harm(history: &History<'_>, share: f64) -> Option<String> {
         return Some("and algorithm.mask_truncated leaves them out of the loss".to_owned());
     }
 
-    let Some(accuracy) = history.mean(|step| step.accuracy) else {
+    let accuracy = history.mean(Metric::Accuracy);
+    let Some((accuracy, wrong)) = accuracy.zip(history.mean(Metric::GroupsAllWrong)) else {
         return is_cut_off.then(|| "and no group had a learning signal".to_owned());
     };
-    let wrong = history.mean(|step| step.groups_all_wrong)?;
     if share >= ALL_TRUNCATED && wrong >= NEARLY_ALL {
         return Some(format!("and {} of groups were all wrong", percent(wrong)));
     }
@@ -236,8 +225,10 @@ fn truncation_harm(history: &History<'_>, share: f64) -> Option<String> {
         return None;
     }
 
-    let correct_untruncated = history
-        .mean(|step| step.accuracy_untruncated.unwrap_or(0.0) * (1.0 - step.truncated_share))?;
+    let correct_untruncated = history.mean_of(|step| {
+        let untruncated = 1.0 - step.get(Metric::TruncatedShare)?;
+        Some(step.get(Metric::AccuracyUntruncated).unwrap_or(0.0) * untruncated)
+    })?;
     let of_untruncated = correct_untruncated / (1.0 - share).max(1.0 - ALL_TRUNCATED);
     let of_truncated = ((accuracy - correct_untruncated) / share).max(0.0);
     (of_untruncated >= of_truncated + 0.3).then(|| {

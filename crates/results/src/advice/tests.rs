@@ -5,10 +5,8 @@ use std::path::Path;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
-use tina_proto::v1::{
-    CommonAnswer, EvalRecord, LabelRecord, NoSignal, RewardRecord, RewardSpread, StepMetrics,
-    StepRecord,
-};
+use tina_metrics::{Metric, Metrics, StepRecord};
+use tina_proto::v1::{CommonAnswer, EvalRecord, LabelRecord, NoSignal, RewardRecord, RewardSpread};
 
 use super::{history::MIN_STEPS, mode_collapse::few_answers, notes::*, trend::Curve};
 
@@ -19,12 +17,28 @@ fn config(sets: &[&str]) -> RunConfig {
     RunConfig::parse(text, "test", Path::new("/"), &sets, |_, _| ()).unwrap()
 }
 
+/// Returns these metrics, and those that every step with scored completions has.
+fn sampled<const N: usize>(values: [(Metric, f64); N]) -> Metrics {
+    let mut metrics = Metrics::from([
+        (Metric::RewardMean, 0.0),
+        (Metric::RewardStd, 0.0),
+        (Metric::RewardMin, 0.0),
+        (Metric::RewardMax, 0.0),
+        (Metric::UnscoredShare, 0.0),
+        (Metric::TruncatedShare, 0.0),
+        (Metric::GroupsWithoutSignal, 0.0),
+    ]);
+    metrics.extend(values);
+    metrics
+}
+
 /// Creates a step with 8 prompts. `share` is the fraction of completions that give one of
 /// `answers`, and `right` is the fraction of prompts for which those answers are correct.
 fn step(answers: &str, share: f64, right: f64) -> StepRecord {
     let mut answers = answers.split('|').map(str::to_owned);
     StepRecord {
         step: 9,
+        metrics: sampled([]),
         rewards: vec![RewardRecord::default()],
         common_answer: Some(CommonAnswer {
             answer: answers.next().unwrap(),
@@ -41,12 +55,10 @@ fn step(answers: &str, share: f64, right: f64) -> StepRecord {
 fn differing_log_probs_are_blamed_on_staleness_only_if_samples_were_stale() {
     let note = |staleness_mean, sets: &[&str]| {
         let step = StepRecord {
-            learner: Some(StepMetrics {
-                logprob_diff_mean: 0.2,
-                tokens_trained: 9,
-                staleness_mean,
-                ..StepMetrics::default()
-            }),
+            metrics: sampled([
+                (Metric::LogprobDiffMean, 0.2),
+                (Metric::StalenessMean, staleness_mean),
+            ]),
             ..step("4", 0.1, 1.0)
         };
         let config = config(sets);
@@ -72,7 +84,7 @@ fn differing_log_probs_are_blamed_on_staleness_only_if_samples_were_stale() {
 fn a_failing_program_is_quoted_to_the_operator_only() {
     let config = config(&["reward=[{kind='python', path='r.py'}]"]);
     let step = StepRecord {
-        no_signal: NoSignal::NotJudged.into(),
+        no_signal: NoSignal::NotJudged,
         rewards: vec![RewardRecord {
             name: "python".to_owned(),
             not_judged: 8,
@@ -184,15 +196,20 @@ fn the_advice_on_a_collapse_is_what_was_not_tried_yet() {
 fn a_task_is_solved_after_several_steps_of_high_accuracy() {
     let config = config(&[]);
     let step = |no_signal: NoSignal, right: f64| StepRecord {
-        no_signal: no_signal.into(),
-        accuracy: Some(right),
-        groups_all_correct: Some(right * right),
-        groups_all_wrong: Some((1.0 - right) * (1.0 - right)),
-        groups_without_signal: if no_signal == NoSignal::Unspecified {
-            0.7
-        } else {
-            1.0
-        },
+        no_signal,
+        metrics: sampled([
+            (Metric::Accuracy, right),
+            (Metric::GroupsAllCorrect, right * right),
+            (Metric::GroupsAllWrong, (1.0 - right) * (1.0 - right)),
+            (
+                Metric::GroupsWithoutSignal,
+                if no_signal == NoSignal::Unspecified {
+                    0.7
+                } else {
+                    1.0
+                },
+            ),
+        ]),
         rewards: vec![RewardRecord {
             name: "numeric".to_owned(),
             mean: right,
@@ -230,11 +247,7 @@ fn a_task_is_solved_after_several_steps_of_high_accuracy() {
 #[test]
 fn small_updates_are_reported_only_if_the_whole_run_cannot_move_the_policy() {
     let step = StepRecord {
-        policy_change: Some(0.002),
-        learner: Some(StepMetrics {
-            lr: 3e-4,
-            ..Default::default()
-        }),
+        metrics: sampled([(Metric::PolicyChange, 0.002), (Metric::Lr, 3e-4)]),
         ..step("4", 0.1, 1.0)
     };
     let note =
@@ -243,7 +256,7 @@ fn small_updates_are_reported_only_if_the_whole_run_cannot_move_the_policy() {
     assert_eq!(note(&step, "run.steps=500"), "");
     assert_eq!(note(&step, "sft.steps=9"), "");
     let only_kl_penalty = StepRecord {
-        no_signal: NoSignal::Alike.into(),
+        no_signal: NoSignal::Alike,
         ..step
     };
     assert_eq!(note(&only_kl_penalty, "run.steps=30"), "");
@@ -334,13 +347,12 @@ fn stalling_run(entropy: f64, all_wrong: f64) -> Vec<StepRecord> {
         };
         StepRecord {
             step: number,
-            accuracy: Some(0.1),
-            groups_all_wrong: Some(all_wrong),
-            groups_without_signal: all_wrong,
-            learner: Some(StepMetrics {
-                entropy,
-                ..Default::default()
-            }),
+            metrics: sampled([
+                (Metric::Accuracy, 0.1),
+                (Metric::GroupsAllWrong, all_wrong),
+                (Metric::GroupsWithoutSignal, all_wrong),
+                (Metric::Entropy, entropy),
+            ]),
             ..step("4", 0.1, 1.0)
         }
     };

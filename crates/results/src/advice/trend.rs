@@ -4,9 +4,10 @@
 use std::ops::Range;
 
 use tina_config::RunConfig;
-use tina_proto::v1::{RewardSpread, StepRecord};
+use tina_metrics::{Metric, StepRecord};
+use tina_proto::v1::RewardSpread;
 
-use crate::{measure::RELATIVE_ROUNDING_ERROR, unscored::has_reward};
+use crate::measure::RELATIVE_ROUNDING_ERROR;
 
 /// The numbers of steps that are averaged. The short windows find a collapse, and the long ones a slow decline.
 const WINDOWS: [usize; 5] = [3, 6, 15, 40, 100];
@@ -28,7 +29,7 @@ struct Point {
 
 impl Point {
     fn new(step: &StepRecord, mean: f64, spread: RewardSpread) -> Self {
-        let staleness = step.learner.map_or(0, |learner| learner.staleness_max);
+        let staleness = step.get(Metric::StalenessMax).unwrap_or(0.0) as u64;
         let policy = step.step.saturating_sub(1).saturating_sub(staleness);
         Self {
             step: step.step,
@@ -83,14 +84,15 @@ impl Curve {
 
     /// Returns the curve of the weighted sum, whose variance over completions bounds that over groups.
     pub(super) fn from_total(steps: &[StepRecord], config: &RunConfig) -> Self {
-        Self::new(steps.iter().filter(|step| has_reward(step)).map(|step| {
+        Self::new(steps.iter().filter_map(|step| {
+            let mean = step.get(Metric::RewardMean)?;
             let spread = RewardSpread {
-                lowest: step.reward_min.min(step.reward_mean),
-                highest: step.reward_max,
+                lowest: step.get(Metric::RewardMin)?.min(mean),
+                highest: step.get(Metric::RewardMax).unwrap_or(mean),
                 groups: config.algorithm.prompts_per_step,
-                group_variance: step.reward_std.powi(2),
+                group_variance: step.get(Metric::RewardStd)?.powi(2),
             };
-            Point::new(step, step.reward_mean, spread)
+            Some(Point::new(step, mean, spread))
         }))
     }
 

@@ -1,6 +1,7 @@
 //! Notices updates that are skipped, that are too small to matter, or whose log-probs are off.
 
 use tina_config::Importance;
+use tina_metrics::Metric;
 use tina_proto::v1::NoSignal;
 
 use crate::advice::{
@@ -25,8 +26,7 @@ const MIN_MISMATCH: f64 = 0.05;
 
 pub(super) fn skipped_steps(history: &History<'_>) -> Option<Note> {
     let steps = last(history.steps, SKIPPED_STEPS_WINDOW);
-    let updates = steps.iter().filter_map(|step| step.learner);
-    let skipped = updates.filter(|learner| learner.skipped).count();
+    let skipped = steps.iter().filter(|step| step.is_skipped()).count();
     (skipped > 0).then(|| {
         Cause::SkippedSteps.note(format!(
             "{skipped} of the last {} steps left the policy unchanged, because their gradient was not \
@@ -47,12 +47,11 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
         .iter()
         .filter(|step| config.stage(step.step).is_rl())
     {
-        let learner = step.learner.unwrap_or_default();
         // A KL penalty alone hardly changes the policy at any learning rate.
         let has_signal =
-            config.learns_from_equal_rewards() || step.no_signal() == NoSignal::Unspecified;
-        if has_signal && !learner.skipped && learner.lr >= lr / 2.0 {
-            changes.extend(step.policy_change);
+            config.learns_from_equal_rewards() || step.no_signal == NoSignal::Unspecified;
+        if has_signal && !step.is_skipped() && step.get(Metric::Lr) >= Some(lr / 2.0) {
+            changes.extend(step.get(Metric::PolicyChange));
         }
     }
     if changes.len() < MIN_SMALL_UPDATES {
@@ -75,18 +74,12 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
 
 pub(super) fn logprob_mismatch(history: &History<'_>) -> Option<Note> {
     let config = history.config?;
-    let mismatch = history.mean(|step| {
-        let is_rl = config.stage(step.step).is_rl();
-        let update = step
-            .learner
-            .filter(|learner| is_rl && learner.tokens_trained > 0);
-        update.map(|learner| learner.logprob_diff_mean)
-    })?;
+    let mismatch = history.mean(Metric::LogprobDiffMean)?;
     if history.recent.len() < MIN_STEPS || mismatch < MIN_MISMATCH {
         return None;
     }
 
-    let is_stale = history.mean(|step| step.learner.unwrap_or_default().staleness_mean)? > 0.0;
+    let is_stale = history.mean(Metric::StalenessMean) > Some(0.0);
     // Stale samples are expected to differ, and importance sampling corrects for that.
     if is_stale && config.algorithm.importance() != Importance::None {
         return None;

@@ -1,6 +1,6 @@
 //! Summarises the lengths of a step's completions, from an assumed distribution or from records.
 
-use tina_proto::v1::StepRecord;
+use tina_metrics::{Metric, StepRecord};
 
 /// A distribution is evaluated at this many points on each side of its median.
 const POINTS_PER_SIDE: i32 = 200;
@@ -100,13 +100,13 @@ impl Lengths {
         let mut longest = Vec::new();
         let probability = 1.0 / steps.len() as f64;
         for step in steps {
-            let length = step.completion_tokens_mean.max(1.0);
+            let length = step.amount(Metric::CompletionTokensMean).max(1.0);
             means.push(Point {
                 length,
                 probability,
             });
             longest.push(Point {
-                length: length.max(step.completion_tokens_max.into()),
+                length: length.max(step.get(Metric::CompletionTokensMax).unwrap_or(length)),
                 probability,
             });
         }

@@ -3,7 +3,8 @@
 
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_proto::v1::{StepMetrics, StepRecord, WorkerActivity};
+use tina_metrics::{Metric, StepRecord};
+use tina_proto::v1::WorkerActivity;
 
 use super::{Candidate, Cluster, Forecast, Layout, Lengths, SamplingCost, StepWork, TrainingCost};
 
@@ -60,7 +61,8 @@ impl<'a> MeasuredRun<'a> {
             && cluster.pausing_workers > 0
             && config.learner.device == DeviceName::Cpu;
         // A forward pass takes about as long as a backward pass for frozen weights.
-        let reused = learner_mean(&steps, |one| one.seconds_backward - one.seconds_forward);
+        let reused = mean_amount(&steps, Metric::SecondsBackward)
+            - mean_amount(&steps, Metric::SecondsForward);
         Some(Self {
             config,
             cluster,
@@ -146,8 +148,8 @@ fn step_mean(steps: &[&StepRecord], value: impl Fn(&StepRecord) -> f64) -> f64 {
     steps.iter().map(|step| value(step)).sum::<f64>() / steps.len() as f64
 }
 
-fn learner_mean(steps: &[&StepRecord], value: fn(StepMetrics) -> f64) -> f64 {
-    step_mean(steps, |step| step.learner.map_or(0.0, value))
+fn mean_amount(steps: &[&StepRecord], metric: Metric) -> f64 {
+    step_mean(steps, |step| step.amount(metric))
 }
 
 /// Returns the mean over steps of the sum over workers.
@@ -158,18 +160,19 @@ fn worker_total(steps: &[&StepRecord], value: fn(&WorkerActivity) -> f64) -> f64
 fn step_work(steps: &[&StepRecord], config: &RunConfig, cluster: &Cluster) -> StepWork {
     let algorithm = &config.algorithm;
     // The learner forwards a prompt's tokens without training on them.
-    let untrained =
-        |one: StepMetrics| one.tokens_forwarded.saturating_sub(one.tokens_trained) as f64;
+    let untrained = step_mean(steps, |step| {
+        (step.amount(Metric::TokensForwarded) - step.amount(Metric::TokensTrained)).max(0.0)
+    });
     let prompts = f64::from(algorithm.prompts_per_step) * f64::from(algorithm.iterations.max(1));
-    let lengths = Lengths::from_records(steps, learner_mean(steps, untrained) / prompts);
+    let lengths = Lengths::from_records(steps, untrained / prompts);
 
-    let publish = learner_mean(steps, |one| one.seconds_publish);
+    let publish = mean_amount(steps, Metric::SecondsPublish);
     let phases = |step: &StepRecord| step.phases.unwrap_or_default();
     let handover = step_mean(steps, |step| phases(step).sync + phases(step).score);
     let update = step_mean(steps, |step| phases(step).train) + publish;
 
     let mut work = StepWork {
-        completions: (step_mean(steps, |step| step.tokens_sampled as f64) / lengths.mean).max(1.0),
+        completions: (mean_amount(steps, Metric::TokensSampled) / lengths.mean).max(1.0),
         completions_per_prompt: algorithm.completions_per_prompt.into(),
         lengths,
         sampling: SamplingCost {
@@ -232,7 +235,7 @@ impl SamplingTime {
         let mut own_share = 1.0;
         if cluster.staleness > 0 {
             let all_tokens = worker_total(steps, |one| one.tokens as f64).max(1.0);
-            own_share = step_mean(steps, |step| step.tokens_sampled as f64) / all_tokens;
+            own_share = mean_amount(steps, Metric::TokensSampled) / all_tokens;
         }
         let fixed = worker_total(steps, |one| one.passes as f64 * one.fixed_pass_seconds);
         Self {
@@ -247,9 +250,9 @@ impl SamplingTime {
 fn training_cost(steps: &[&StepRecord], config: &RunConfig, update: f64) -> TrainingCost {
     let ranks = config.learner.ranks.max(1);
     let iterations = f64::from(config.algorithm.iterations.max(1));
-    let rows = learner_mean(steps, |one| one.tokens_forwarded as f64) / iterations;
-    let publish = learner_mean(steps, |one| one.seconds_publish);
-    let serial = publish + learner_mean(steps, |one| one.seconds_optimizer);
+    let rows = mean_amount(steps, Metric::TokensForwarded) / iterations;
+    let publish = mean_amount(steps, Metric::SecondsPublish);
+    let serial = publish + mean_amount(steps, Metric::SecondsOptimizer);
 
     // An adapter and a gradient each take about as long to send as the adapter takes to publish.
     let mut cost = TrainingCost {

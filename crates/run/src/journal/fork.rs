@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use tina_base::{RoundId, atomic_file::sync};
+use tina_metrics::Metric;
 use tina_proto::v1;
 
 use super::{
@@ -84,12 +85,12 @@ impl JournalReader {
     pub fn counters_after(&self, step: u64) -> Result<Counters> {
         let mut counters = Counters::default();
         for record in self.steps(0)?.iter().filter(|record| record.step <= step) {
-            counters.elapsed_seconds += record.seconds_total;
-            counters.learner_wait_seconds += record.seconds_learner_wait;
-            counters.rollout_wait_seconds += record.seconds_rollout_wait;
-            counters.coordinator_seconds += record.seconds_coordinator;
-            counters.tokens_sampled += record.tokens_sampled;
-            counters.tokens_trained += record.learner.unwrap_or_default().tokens_trained;
+            counters.elapsed_seconds += record.amount(Metric::SecondsTotal);
+            counters.learner_wait_seconds += record.amount(Metric::SecondsLearnerWait);
+            counters.rollout_wait_seconds += record.amount(Metric::SecondsRolloutWait);
+            counters.coordinator_seconds += record.amount(Metric::SecondsCoordinator);
+            counters.tokens_sampled += record.amount(Metric::TokensSampled) as u64;
+            counters.tokens_trained += record.amount(Metric::TokensTrained) as u64;
             counters.phases = counters.phases + record.phases.unwrap_or_default();
         }
         for record in self.evals()?.iter().filter(|record| record.step <= step) {

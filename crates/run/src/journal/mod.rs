@@ -44,6 +44,7 @@ use tina_base::{
     threads::{self, BlockingWorker},
 };
 use tina_config::{RunConfig, RunLimit};
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 pub use tina_proto::v1::EvalRecord;
 use tina_results::{Completion, RestoredState};
@@ -149,7 +150,7 @@ pub enum JournalWrite {
     /// The per-token differences between the learner's log-probs and the sampler's.
     LogprobMismatch(Vec<v1::LogprobsApart>),
     /// Records a finished step, and the run's time and token counters at the end of the step.
-    Step(Box<v1::StepRecord>, Counters),
+    Step(Box<StepRecord>, Counters),
     /// Records a finished evaluation, and the run's time and token counters at the end of the
     /// evaluation.
     Eval(Box<v1::EvalRecord>, Counters),
@@ -167,7 +168,7 @@ pub struct ResumeState {
     pub restored: RestoredState,
     pub counters: Counters,
     /// The most recent steps, oldest first.
-    pub tail: Vec<v1::StepRecord>,
+    pub tail: Vec<StepRecord>,
     pub evals: Vec<v1::EvalRecord>,
     /// The number of steps that the run has inherited as a fork.
     pub inherited_steps: u64,

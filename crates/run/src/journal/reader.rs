@@ -16,6 +16,7 @@ use rusqlite::{
 };
 use tina_base::{GroupId, RoundId, SampleId};
 use tina_config::RunConfig;
+use tina_metrics::StepRecord;
 use tina_model_files::Dtype;
 use tina_proto::v1;
 use tina_results::{Completion, RewardValue, measure, outcome::Outcome, summary::former_best_step};
@@ -25,6 +26,7 @@ use super::{
     migrations, rewards_json, spans,
 };
 use crate::fork::ForkPoint;
+use crate::upgrade;
 
 type Result<T> = std::result::Result<T, JournalError>;
 
@@ -252,12 +254,12 @@ impl JournalReader {
     }
 
     /// The records of the steps after `after`, in order, without their timelines.
-    pub fn steps(&self, after: u64) -> Result<Vec<v1::StepRecord>> {
+    pub fn steps(&self, after: u64) -> Result<Vec<StepRecord>> {
         let select =
             "SELECT record FROM steps WHERE step > ?1 AND record IS NOT NULL ORDER BY step";
         let mut records: Vec<v1::StepRecord> = self.records(select, [after as i64], "step")?;
         records.iter_mut().for_each(|record| record.timeline = None);
-        Ok(records)
+        upgrade::records::steps(self, records)
     }
 
     /// Returns the timeline of each of these steps. Steps that earlier releases recorded have none.
@@ -272,10 +274,14 @@ impl JournalReader {
 
     /// Returns the evaluations in order, with their rewards under the run's measure.
     pub fn evals(&self) -> Result<Vec<v1::EvalRecord>> {
-        let select = "SELECT record FROM evals ORDER BY step";
-        let mut evals = self.records(select, [], "evaluation")?;
+        let mut evals = self.stored_evals()?;
+        evals.iter_mut().for_each(upgrade::records::evaluation);
         measure::restate(&mut evals);
         Ok(evals)
+    }
+
+    pub(crate) fn stored_evals(&self) -> Result<Vec<v1::EvalRecord>> {
+        self.records("SELECT record FROM evals ORDER BY step", [], "evaluation")
     }
 
     pub(super) fn records<T: prost::Message + Default>(

@@ -82,7 +82,7 @@ impl JournalReader {
     fn latest_without_signal(&self) -> Result<Vec<v1::NoSignal>> {
         let steps = self.steps(0)?;
         let steps = since_last_change(&steps).iter();
-        let reasons: Vec<v1::NoSignal> = steps.map(v1::StepRecord::no_signal).collect();
+        let reasons: Vec<v1::NoSignal> = steps.map(|step| step.no_signal).collect();
         let mut streaks = reasons.rsplit(|reason| *reason == v1::NoSignal::Unspecified);
         Ok(streaks.next().unwrap_or_default().to_vec())
     }

@@ -49,9 +49,9 @@ pub(super) fn scored(round: RoundId, group: u32, index: u32) -> Arc<Completion> 
 
 pub(super) fn step(step: u64) -> JournalWrite {
     let version = Some(version(step).into());
-    let record = v1::StepRecord {
+    let record = StepRecord {
         step,
-        reward_mean: 0.5,
+        metrics: [(tina_metrics::Metric::RewardMean, 0.5)].into(),
         version,
         ..Default::default()
     };

@@ -45,7 +45,7 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
             insert(db, into, &[&group, &one.sample_index, &one.thousandths])
         }),
         JournalWrite::Step(record, counters) => {
-            write_step(db, record)?;
+            write_step(db, &record.as_ref().clone().into())?;
             set_counters(db, counters)
         }
         JournalWrite::Eval(record, counters) => {

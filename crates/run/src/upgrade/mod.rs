@@ -5,5 +5,6 @@
 pub(crate) mod batch;
 pub(crate) mod held_out;
 pub(crate) mod provenance;
+pub(crate) mod records;
 pub(crate) mod settings;
 pub(crate) mod stop_tokens;

@@ -9,6 +9,7 @@ use std::{
 };
 
 use tina_base::{SampleId, Version, device::DeviceName};
+use tina_metrics::{Metric, StepRecord};
 use tina_proto::v1;
 use tina_results::Group;
 
@@ -51,7 +52,7 @@ struct Process {
 /// A step's record, as the coordinator would store it.
 pub(super) struct FinishedStep {
     pub(super) seconds_since_start: f64,
-    pub(super) record: v1::StepRecord,
+    pub(super) record: StepRecord,
 }
 
 struct Cluster<'a> {
@@ -356,12 +357,19 @@ impl Cluster<'_> {
         let tokens: usize = lengths.iter().sum();
         let mut record = done.record;
         record.rewards = vec![v1::RewardRecord::default()];
-        record.completion_tokens_mean = tokens as f64 / lengths.len() as f64;
-        record.completion_tokens_max = lengths.into_iter().max().unwrap() as u32;
-
-        let metrics = record.learner.as_mut().unwrap();
-        metrics.tokens_trained = tokens as u64;
-        metrics.tokens_forwarded = (tokens + done.groups.len() * self.case.prompt_tokens) as u64;
+        let forwarded = tokens + done.groups.len() * self.case.prompt_tokens;
+        record.metrics.extend([
+            (
+                Metric::CompletionTokensMean,
+                tokens as f64 / lengths.len() as f64,
+            ),
+            (
+                Metric::CompletionTokensMax,
+                lengths.into_iter().max().unwrap() as f64,
+            ),
+            (Metric::TokensTrained, tokens as f64),
+            (Metric::TokensForwarded, forwarded as f64),
+        ]);
         self.steps.push(FinishedStep {
             seconds_since_start: self.fixture.now.as_secs_f64(),
             record,

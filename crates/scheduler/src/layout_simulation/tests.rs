@@ -1,5 +1,6 @@
 use rand::{Rng, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
+use tina_metrics::Metric;
 use tina_results::{
     advice::bottleneck::bottleneck,
     forecast::{
@@ -94,9 +95,14 @@ fn the_forecast_is_close_to_the_simulation() {
 #[test]
 fn the_throughput_of_pipelined_steps_is_that_of_the_whole_run() {
     let steps = cluster::run(&PAPER.with_layout(OneGpu, RECOMMENDED_STALENESS), 20);
-    let tokens: u64 = steps.iter().map(|step| step.record.tokens_sampled).sum();
-    let whole_run = tokens as f64 / steps[19].seconds_since_start;
-    let rates = steps.iter().map(|step| step.record.tokens_per_second);
+    let tokens: f64 = steps
+        .iter()
+        .map(|step| step.record.amount(Metric::TokensSampled))
+        .sum();
+    let whole_run = tokens / steps[19].seconds_since_start;
+    let rates = steps
+        .iter()
+        .map(|step| step.record.amount(Metric::TokensPerSecond));
     let ratio = rates.sum::<f64>() / 20.0 / whole_run;
     assert!((1.0..1.4).contains(&ratio), "{ratio}");
 }

@@ -9,6 +9,7 @@ use std::{
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_base::SampleId;
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 
 use super::{
@@ -66,11 +67,11 @@ struct Cluster<'a> {
     rng: ChaCha8Rng,
     workers: Vec<Worker>,
     queue: BinaryHeap<Reverse<(Duration, Happening)>>,
-    records: Vec<v1::StepRecord>,
+    records: Vec<StepRecord>,
 }
 
 /// Runs all steps of a scenario, and returns their records.
-pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
+pub(super) fn run(scenario: Scenario<'_>) -> Vec<StepRecord> {
     let mut fixture = SchedulerFixture::new(SchedulerPlan {
         steps: scenario.lengths.len() as u64,
         groups_per_step: (scenario.lengths[0].len() / GROUP_SIZE) as u32,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tina_metrics::Metric;
 use tina_proto::v1::PassCost;
 
 use self::{
@@ -147,7 +148,10 @@ fn measure(workers: &[Device], completions: usize, steps: usize) -> Ratios {
             measurement: Measurement::Given { error: 0.1 },
             seed: 1,
         });
-        records[1..].iter().map(|step| step.seconds_sample).sum()
+        records[1..]
+            .iter()
+            .map(|step| step.amount(Metric::SecondsSample))
+            .sum()
     };
     let total = |of_step: fn(&[Device], &[usize]) -> f64| -> f64 {
         lengths[1..].iter().map(|step| of_step(workers, step)).sum()

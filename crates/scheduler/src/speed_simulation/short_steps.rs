@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use tina_metrics::Metric;
 use tina_proto::v1::PassCost;
 
 use super::{
@@ -60,7 +61,7 @@ fn seconds_by_step(devices: &[Device]) -> [f64; QUICKSTART.steps] {
             seed,
         });
         for (total, step) in seconds.iter_mut().zip(records) {
-            *total += step.seconds_sync + step.seconds_sample;
+            *total += step.amount(Metric::SecondsSync) + step.amount(Metric::SecondsSample);
         }
     }
     seconds

@@ -17,6 +17,7 @@ mod tests;
 use std::sync::Arc;
 
 use tina_config::RunConfig;
+use tina_metrics::StepRecord;
 use tina_proto::v1::{self, NoSignal};
 use tina_results::{
     advice::notes::no_signal_reason,
@@ -65,7 +66,7 @@ pub struct StepCounts {
 pub struct RunProgress<'a> {
     pub counts: StepCounts,
     /// The most recent steps, oldest first.
-    pub steps: &'a [v1::StepRecord],
+    pub steps: &'a [StepRecord],
     pub evals: &'a [v1::EvalRecord],
     /// This is `None` if the run has no limit of time or cost.
     pub budget: Option<Budget>,

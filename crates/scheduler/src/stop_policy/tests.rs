@@ -7,7 +7,7 @@ use super::*;
 /// A run of 10 steps, which gives up after 2 steps without a signal or 2 evaluations without a gain.
 struct Run {
     policy: StopPolicy,
-    steps: Vec<v1::StepRecord>,
+    steps: Vec<StepRecord>,
     evals: Vec<v1::EvalRecord>,
     /// The number of steps after the finished ones that the learner has, and that are open.
     in_training: u64,
@@ -58,9 +58,9 @@ impl Run {
     }
 
     fn step(&mut self, no_signal: NoSignal) -> Vec<StopDecision> {
-        self.steps.push(v1::StepRecord {
+        self.steps.push(StepRecord {
             step: self.steps.len() as u64 + 1,
-            no_signal: no_signal.into(),
+            no_signal,
             ..Default::default()
         });
         self.decide(StopPolicy::after_step)
@@ -77,7 +77,7 @@ impl Run {
     }
 
     fn resume(&mut self) -> Option<StopDecision> {
-        let reasons = Vec::from_iter(self.steps.iter().map(v1::StepRecord::no_signal));
+        let reasons = Vec::from_iter(self.steps.iter().map(|step| step.no_signal));
         let streak = reasons
             .rsplit(|reason| *reason == NoSignal::Unspecified)
             .next();

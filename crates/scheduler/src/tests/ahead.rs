@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tina_base::RoundId;
+use tina_metrics::Metric;
 use tina_proto::v1;
 use tina_results::{Comparison, Completion, RewardValue};
 
@@ -273,7 +274,7 @@ fn what_the_journal_holds_of_steps_ahead_is_taken_and_what_is_too_old_is_sampled
     fixture.completes(0, missing, 1.0);
     fixture.step_is_learned(4);
     let outdated = fixture.commands.iter().find_map(|command| match command {
-        Command::RecordStep(done) => Some(done.record.groups_outdated),
+        Command::RecordStep(done) => Some(done.record.get(Metric::GroupsOutdated)? as u32),
         _ => None,
     });
     assert_eq!(outdated, Some(1));
@@ -359,9 +360,10 @@ fn a_group_with_equal_rewards_is_resampled_at_most_max_resamples_times() {
     assert_eq!(fixture.batch_sent(), Some(1), "the last stays as it is");
     fixture.step_is_learned(1);
     let done = fixture.commands.iter().find_map(|command| match command {
-        Command::RecordStep(done) => {
-            Some((done.record.groups_resampled, done.record.tokens_sampled))
-        }
+        Command::RecordStep(done) => Some((
+            done.record.get(Metric::GroupsResampled)? as u32,
+            done.record.get(Metric::TokensSampled)? as u64,
+        )),
         _ => None,
     });
     assert_eq!(done, Some((2, 6)));

@@ -1,5 +1,6 @@
 //! Tests dispatch by speed, duplicates, and the timeline in individual scenarios.
 
+use tina_metrics::Metric;
 use tina_proto::v1::{self, SpanKind};
 
 use crate::{tests::*, *};
@@ -244,7 +245,7 @@ fn waiting_for_the_first_worker_is_not_part_of_the_first_step() {
     let Command::RecordStep(done) = &fixture.commands[0] else {
         panic!("{:?}", fixture.commands)
     };
-    assert_eq!(done.record.seconds_total, 1.0);
+    assert_eq!(done.record.get(Metric::SecondsTotal), Some(1.0));
     assert_eq!(fixture.scheduler.phase_times().wait, 40.0);
 }
 

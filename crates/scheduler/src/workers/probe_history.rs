@@ -4,7 +4,7 @@
 //! arithmetic is repeatable: if it goes on using the base model or an old adapter, its probe stays the
 //! same bit for bit, which rounding alone never does after a real update.
 
-use tina_proto::v1::StepMetrics;
+use tina_metrics::{Metric, Metrics};
 
 use crate::policy::WeightSyncError;
 
@@ -17,8 +17,10 @@ const MIN_CHANGE: f32 = 0.01;
 const MAX_IGNORED_UPDATES: u32 = 2;
 
 /// Whether a step has moved the weights far enough to change any worker's probe.
-pub(crate) fn is_clear_update(metrics: &StepMetrics) -> bool {
-    !metrics.skipped && metrics.lr >= MIN_LEARNING_RATE && metrics.grad_norm >= MIN_GRAD_NORM
+pub(crate) fn is_clear_update(metrics: &Metrics) -> bool {
+    // A skipped step has no gradient norm.
+    metrics.get(Metric::Lr) >= Some(MIN_LEARNING_RATE)
+        && metrics.get(Metric::GradNorm) >= Some(MIN_GRAD_NORM)
 }
 
 /// A worker's probe when it last changed, and the learner's at that time.

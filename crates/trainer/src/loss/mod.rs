@@ -36,6 +36,7 @@ mod variants;
 
 use serde::{Deserialize, Serialize};
 use tina_config::{Advantage, AlgorithmSection, KlEstimator, KlIn, LossName};
+use tina_metrics::{Metric, Reductions};
 
 pub use self::{
     aggregation::{Aggregation, Normaliser},
@@ -152,21 +153,18 @@ pub struct Loss {
 }
 
 /// Loss statistics, accumulated over all tokens in the loss.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LossStats {
     /// The batch's loss (already weighted).
     pub loss: f64,
     /// The number of tokens in the loss.
     pub tokens: u64,
-    /// Sum of the KL estimates.
-    pub kl: f64,
+    /// The declared metrics that are means or maxima over these tokens. The learner reports all of them.
+    pub metrics: Reductions,
     /// The sum of the importance ratios between the new and the sampling policy, before clipping.
     pub ratio: f64,
     /// The sum of the squared importance ratios.
     pub ratio_squared: f64,
-    pub ratio_max: f64,
-    /// The number of tokens whose ratio was clipped.
-    pub clipped: u64,
     /// The number of tokens whose importance weight was truncated or masked.
     pub corrected: u64,
     /// The sum of the absolute differences between each token's new log-prob and its log-prob at
@@ -202,11 +200,9 @@ impl LossStats {
     pub fn add(&mut self, other: &Self) {
         self.loss += other.loss;
         self.tokens += other.tokens;
-        self.kl += other.kl;
+        self.metrics.merge(&other.metrics);
         self.ratio += other.ratio;
         self.ratio_squared += other.ratio_squared;
-        self.ratio_max = self.ratio_max.max(other.ratio_max);
-        self.clipped += other.clipped;
         self.corrected += other.corrected;
         self.diff += other.diff;
         self.diff_max = self.diff_max.max(other.diff_max);
@@ -219,7 +215,7 @@ impl LossStats {
         let ratio = diff.exp();
         self.ratio += ratio;
         self.ratio_squared += ratio * ratio;
-        self.ratio_max = self.ratio_max.max(ratio);
+        self.metrics.max(Metric::RatioMax, ratio);
         let distance = diff.abs().min(DIFF_CEILING);
         self.diff += distance;
         self.diff_max = self.diff_max.max(distance);
@@ -361,13 +357,15 @@ impl Loss {
 
             let advantage = sequence.advantage.at(token);
             let (term, clipped) = self.objective(advantage, diffs[token], sequence_diff, p);
-            stats.clipped += u64::from(clipped);
+            stats.metrics.mean(Metric::ClipFraction, f64::from(clipped));
             let correction = corrections.as_ref().map_or(1.0, |weights| weights[token]);
             let kl = base.map_or(Term::ZERO, |base| {
                 kl::estimate(self.kl.estimator, f64::from(base[token]), p)
             });
 
-            stats.kl += kl.value;
+            if self.kl.in_loss() {
+                stats.metrics.mean(Metric::Kl, kl.value);
+            }
             stats.loss += weight * (correction * term.value + self.kl.beta * kl.value);
             let grad = (weight * (correction * term.grad + self.kl.beta * kl.grad)) as f32;
             stats.infinite += u64::from(!grad.is_finite());

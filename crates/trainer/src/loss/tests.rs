@@ -57,6 +57,11 @@ fn terms<'a>(advantage: f64, weight: f64, sampled: &'a [f32], new: &'a [f32]) ->
     }
 }
 
+fn clipped_tokens(stats: &LossStats) -> u64 {
+    let fraction = stats.metrics.get(Metric::ClipFraction).unwrap();
+    (fraction * stats.tokens as f64).round() as u64
+}
+
 /// Returns the loss, gradient and clip count for a single token whose sampling log-prob was 0.
 pub(super) fn single(recipe: &Recipe, advantage: f64, ratio: f64) -> (f64, f64, u64) {
     let mut stats = LossStats::default();
@@ -64,7 +69,7 @@ pub(super) fn single(recipe: &Recipe, advantage: f64, ratio: f64) -> (f64, f64, 
     let weight = weight(recipe.aggregation, &[1], 1);
     let gradient =
         Loss::from_recipe(recipe).completion(&terms(advantage, weight, &[0.0], &new), &mut stats);
-    (stats.loss, f64::from(gradient[0]), stats.clipped)
+    (stats.loss, f64::from(gradient[0]), clipped_tokens(&stats))
 }
 
 /// Returns the loss, gradients and clip count for one completion whose log-probs changed by
@@ -78,7 +83,7 @@ pub(super) fn completion(recipe: &Recipe, advantage: f64, diffs: &[f32]) -> (f64
     (
         stats.loss,
         gradient.into_iter().map(f64::from).collect(),
-        stats.clipped,
+        clipped_tokens(&stats),
     )
 }
 
@@ -214,7 +219,8 @@ fn the_decoupled_objective_in_closed_form() {
     close(f64::from(gradient[0]), -w[0] * r[0]);
     close(f64::from(gradient[1]), -w[1]);
     assert_eq!(
-        stats.clipped, 0,
+        clipped_tokens(&stats),
+        0,
         "the clip is relative to the proximal policy, not the sampler"
     );
     // The reported ratios are relative to the sampling policy, and are not clipped.
@@ -235,12 +241,12 @@ fn statistics_are_taken_before_clipping() {
     let recipe = recipe(LossName::Grpo);
     let weight = weight(recipe.aggregation, &[3], 3);
     Loss::from_recipe(&recipe).completion(&terms(1.0, weight, &sampled, &new), &mut stats);
-    assert_eq!((stats.tokens, stats.clipped), (3, 1));
+    assert_eq!((stats.tokens, clipped_tokens(&stats)), (3, 1));
     let ratios = [1.0, 0.5f64.exp(), (-1f64).exp()];
     let sum: f64 = ratios.iter().sum();
     let squares: f64 = ratios.iter().map(|ratio| ratio * ratio).sum();
     close(stats.ratio, sum);
-    close(stats.ratio_max, ratios[1]);
+    close(stats.metrics.get(Metric::RatioMax).unwrap(), ratios[1]);
     close(stats.effective_share(), sum * sum / (3.0 * squares));
     close(stats.diff, 1.5);
     close(stats.diff_max, 1.0);
@@ -266,7 +272,10 @@ fn a_token_that_can_no_longer_be_drawn_gives_no_gradient() {
             };
             let gradient = loss.completion(&terms, &mut stats);
             assert!(gradient[0].abs() < 1e-20, "{name:?}: {gradient:?}");
-            assert!(stats.loss.is_finite() && stats.kl == 0.0, "{name:?}");
+            assert!(
+                stats.loss.is_finite() && stats.metrics.get(Metric::Kl) == Some(0.0),
+                "{name:?}"
+            );
             assert_eq!(stats.diff_max, DIFF_CEILING);
         }
     }

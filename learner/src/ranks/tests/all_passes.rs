@@ -93,7 +93,7 @@ fn stage(others: u32, change: fn(&mut RunConfig)) -> Stage {
 
 /// Trains one step. SFT steps have held-out examples, and in RL some groups have equal rewards. With
 /// `recorded`, the step is a replay with that config.
-fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, StepMetrics) {
+fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, Metrics) {
     let mut batch = testing::batch(run.trainer.decoder(), run.trainer.adapter(), &run.version);
     for sample in &mut batch.groups[2].samples {
         sample.reward = Some(1.0);
@@ -116,12 +116,13 @@ fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, St
         }
         None => run.step(&batch, &progress),
     };
-    let metrics = result.unwrap().metrics.unwrap();
+    let result = result.unwrap();
+    let metrics = result.metrics.unwrap();
     let (done, total) = progress.done_of_total();
     assert!(done == total && metrics.grad_norm > 0.0 && !metrics.skipped);
     (
         run.trainer.adapter_file().unwrap(),
-        without_timings(metrics),
+        without_timings(&result),
     )
 }
 
@@ -165,7 +166,8 @@ async fn check(case: &Case, recorded: Option<RunConfig>) {
         let kinds: BTreeSet<&str> = sums.iter().map(|sum| kind(sum.computation)).collect();
         assert_eq!(kinds, case.jobs.iter().copied().collect(), "{name}");
         let rows: u64 = sums.iter().map(|sum| sum.rows).sum();
-        let all_rows: u64 = alone.iter().map(|step| step.1.tokens_forwarded).sum();
+        let forwarded = alone.iter().map(|step| step.1.get(Metric::TokensForwarded));
+        let all_rows = forwarded.sum::<Option<f64>>().unwrap() as u64;
         assert!(3 * rows > all_rows, "{name}: {rows} of {all_rows} rows");
     }
 }

@@ -3,9 +3,12 @@
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_eval::resources::{AssumedLengths, GpuRun, assumed_distribution};
+use tina_metrics::{Metric, StepRecord};
 use tina_model::{ChatMessage, Device, Gpu, GpuSpeed, ModelError, TextModel};
-use tina_proto::v1::StepRecord;
-use tina_results::forecast::{Forecast, Lengths, LogNormal};
+use tina_results::{
+    forecast::{Forecast, Lengths, LogNormal},
+    statistics,
+};
 
 use crate::commands::doctor::report::{Finding, Status};
 
@@ -24,11 +27,9 @@ pub(super) fn compare(
     prompt: &str,
     steps: &[&StepRecord],
 ) -> Vec<Finding> {
-    let mean = |figure: fn(&StepRecord) -> f64| {
-        steps.iter().map(|step| figure(step)).sum::<f64>() / steps.len() as f64
-    };
-    let tokens = mean(|step| step.tokens_sampled as f64);
-    let length = mean(|step| step.completion_tokens_mean);
+    let mean = |metric| statistics::mean(steps.iter().filter_map(|step| step.get(metric)));
+    let tokens = mean(Metric::TokensSampled);
+    let length = mean(Metric::CompletionTokensMean);
 
     let (basis, forecast) = match forecast(config, learner, text, prompt, length) {
         Ok(Some((speed, forecast))) => (describe_speed(learner, speed), Some(forecast)),
@@ -42,9 +43,9 @@ pub(super) fn compare(
         }
     };
     let timing = |name, seconds, forecast| describe_time(name, tokens, seconds, forecast);
-    let sampling = mean(|step| step.seconds_sample);
-    let update = mean(|step| step.seconds_learn);
-    let whole = mean(|step| step.seconds_total);
+    let sampling = mean(Metric::SecondsSample);
+    let update = mean(Metric::SecondsLearn);
+    let whole = mean(Metric::SecondsTotal);
     vec![
         basis,
         timing("sampling time", sampling, forecast.map(|one| one.sampling)),

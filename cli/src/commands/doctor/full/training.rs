@@ -5,9 +5,10 @@ use std::{fs, sync::Arc};
 use tina_base::{device::DeviceName, threads};
 use tina_config::{Backend, RunConfig};
 use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests};
+use tina_metrics::{Metric, StepRecord};
 use tina_model::TextModel;
 use tina_prepare::StartOptions;
-use tina_proto::v1::{RunStatus, StepRecord};
+use tina_proto::v1::RunStatus;
 use tina_results::words;
 use tina_run::{StopCause, messages::WARNINGS_FILE};
 use tokio::sync::{mpsc, watch};
@@ -162,7 +163,9 @@ impl Trial {
         match event {
             RunEvent::Status(status) => observed.status = status,
             RunEvent::Step(step) => {
-                eprintln!("step {}: reward {:.3}", step.step, step.reward_mean);
+                if let Some(reward) = step.get(Metric::RewardMean) {
+                    eprintln!("step {}: reward {reward:.3}", step.step);
+                }
                 observed.steps.push(*step);
             }
             _ => {}
@@ -215,8 +218,10 @@ impl Trial {
             (Status::Failed, format!("{problem}: it went {change}"))
         };
 
-        let metrics = observed.steps.iter().filter_map(|step| step.learner);
-        let mismatch = metrics.map(|one| one.logprob_diff_mean).fold(0.0, f64::max);
+        let steps = observed.steps.iter();
+        let mismatch = steps
+            .filter_map(|step| step.get(Metric::LogprobDiffMean))
+            .fold(0.0, f64::max);
         detail += &format!(
             ", on {}; the sampler's and the learner's log-probs differ by up to {mismatch:.4} nats on average",
             describe_workers(&observed.status)

@@ -1,6 +1,6 @@
 //! Decides from a run's steps whether its reward has risen.
 
-use tina_proto::v1::StepRecord;
+use tina_metrics::{Metric, StepRecord};
 
 /// The number of steps that are averaged, at the start and at the end.
 pub(super) const WINDOW: usize = 2;
@@ -17,7 +17,8 @@ pub(super) struct Trend {
 }
 
 impl Trend {
-    /// Returns `None` while the two windows would overlap. Every step must have the same prompts, with
+    /// Returns `None` while the two windows would overlap, or have an unscored step.
+    /// Every step must have the same prompts, with
     /// `completions` in total. The rewards' variance includes that between prompts, so the error is an
     /// upper bound.
     pub(super) fn new(steps: &[StepRecord], completions: u32) -> Option<Self> {
@@ -27,14 +28,16 @@ impl Trend {
         let first = &steps[..WINDOW];
         let latest = &steps[steps.len() - WINDOW..];
         let mean = |steps: &[StepRecord]| {
-            steps.iter().map(|step| step.reward_mean).sum::<f64>() / WINDOW as f64
+            let rewards = steps.iter().map(|step| step.get(Metric::RewardMean));
+            Some(rewards.sum::<Option<f64>>()? / WINDOW as f64)
         };
 
         let both = first.iter().chain(latest);
-        let variances: f64 = both.map(|step| step.reward_std.powi(2)).sum();
+        let deviations = both.filter_map(|step| step.get(Metric::RewardStd));
+        let variances: f64 = deviations.map(|deviation| deviation.powi(2)).sum();
         Some(Self {
-            first: mean(first),
-            latest: mean(latest),
+            first: mean(first)?,
+            latest: mean(latest)?,
             standard_error: (variances / f64::from(completions)).sqrt() / WINDOW as f64,
         })
     }
@@ -50,8 +53,11 @@ mod tests {
 
     fn trend(means: &[f64], reward_std: f64) -> Option<Trend> {
         let step = |&reward_mean| StepRecord {
-            reward_mean,
-            reward_std,
+            metrics: [
+                (Metric::RewardMean, reward_mean),
+                (Metric::RewardStd, reward_std),
+            ]
+            .into(),
             ..StepRecord::default()
         };
         Trend::new(&Vec::from_iter(means.iter().map(step)), 64)
