@@ -420,7 +420,14 @@ fn paused_before_an_evaluation() -> SchedulerFixture {
 fn a_stop_does_not_wait_for_a_step_that_needs_an_evaluation_first() {
     let mut fixture = paused_before_an_evaluation();
     let commands = fixture.send(STOP);
-    assert!(matches!(commands, [Command::End]), "{commands:?}");
+    assert_eq!(first_cancelled(commands), Some(RoundId::train(3)));
+    assert!(
+        matches!(
+            commands,
+            [_, Command::Cancel(..), Command::Cancel(..), Command::End]
+        ),
+        "{commands:?}"
+    );
     assert_eq!(fixture.ending(), Some(STOPPED));
 }
 
