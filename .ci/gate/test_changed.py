@@ -25,7 +25,7 @@ def test_an_edit_runs_the_tests_of_its_package_and_subject(workspace: Workspace)
     assert changed.target_options(plan, workspace) == ["--lib", "--test=main"]
 
     left = " ".join(changed.left_to_the_gate(plan, workspace))
-    assert "tina-coordinator" in left and "tina-sweep" in left and "tina-model" not in left
+    assert "tina-coordinator" in left and "tina-eval" in left and "tina-model" not in left
 
 
 def test_an_optimised_package_has_its_tests_built_by_another(workspace: Workspace) -> None:
