@@ -5,7 +5,7 @@ use std::{fs::File, path::Path};
 
 use serde_json::Value;
 use tina_data::{
-    Text, WINDOWS_NOTE, is_blank, object_of_line,
+    MalformedRow, Text, WINDOWS_NOTE, is_blank, object_of_line,
     rows::{Row, answers, text},
     utf8_noting,
 };
@@ -27,13 +27,33 @@ pub(crate) fn open(path: Option<&Path>) -> Result<Text, Failure> {
     Ok(text.map_err(|error| format!("{name}: {error}"))?)
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LineError {
+    #[error(transparent)]
+    Malformed(#[from] MalformedRow),
+    #[error("missing field {name:?} ({wanted}); the line has {}", .present.join(", "))]
+    MissingField {
+        name: String,
+        present: Vec<String>,
+        wanted: &'static str,
+    },
+    #[error("{name:?} is {value}; it must be {wanted}")]
+    InvalidField {
+        name: String,
+        value: Box<Value>,
+        wanted: &'static str,
+    },
+    #[error("{name:?} must be a list of token ids, such as [1, 2]")]
+    NotTokenIds { name: String },
+}
+
 /// The fields of one JSON line. A null field is treated as missing.
 #[derive(Debug)]
 pub(crate) struct Line(pub(crate) Row);
 
 impl Line {
     /// Parses a line. Returns `None` if it is blank.
-    pub(crate) fn read(line: &[u8]) -> Result<Option<Self>, String> {
+    pub(crate) fn read(line: &[u8]) -> Result<Option<Self>, LineError> {
         let row = (!is_blank(line)).then(|| object_of_line(line));
         Ok(row.transpose()?.map(Self))
     }
@@ -43,33 +63,36 @@ impl Line {
     }
 
     /// Builds the error for a missing or invalid field. `wanted` describes a valid value.
-    fn wrong(&self, name: &str, wanted: &str) -> String {
-        match self.0.get(name) {
-            Some(value) => format!("{name:?} is {value}; it must be {wanted}"),
-            None => {
-                let names: Vec<&str> = self.0.keys().map(String::as_str).collect();
-                format!(
-                    "missing field {name:?} ({wanted}); the line has {}",
-                    names.join(", ")
-                )
-            }
+    fn wrong(&self, name: &str, wanted: &'static str) -> LineError {
+        let name = name.to_owned();
+        match self.0.get(&name) {
+            Some(value) => LineError::InvalidField {
+                name,
+                value: Box::new(value.clone()),
+                wanted,
+            },
+            None => LineError::MissingField {
+                name,
+                present: self.0.keys().cloned().collect(),
+                wanted,
+            },
         }
     }
 
     /// Reads a string field. A number is converted to a string.
-    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, String> {
+    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, LineError> {
         let read = |value| text(value).ok_or_else(|| self.wrong(name, "text"));
         self.get(name).map(read).transpose()
     }
 
-    pub(crate) fn completion(&self) -> Result<String, String> {
+    pub(crate) fn completion(&self) -> Result<String, LineError> {
         self.text("completion")?
             .ok_or_else(|| self.wrong("completion", "the text to score"))
     }
 
     /// Reads the reference answer from the `gold` field. A list means that any of its items is
     /// correct.
-    pub(crate) fn reference(&self) -> Result<ReferenceAnswer, String> {
+    pub(crate) fn reference(&self) -> Result<ReferenceAnswer, LineError> {
         let answers = match self.0.get("gold") {
             Some(Value::String(text)) => return Ok(ReferenceAnswer::read(text)),
             value => value.and_then(answers),
@@ -79,7 +102,7 @@ impl Line {
         Ok(ReferenceAnswer::any_of(&answers, CommaStyle::Unknown))
     }
 
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, String> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, LineError> {
         let read = |value: &Value| {
             value
                 .as_bool()
@@ -88,17 +111,18 @@ impl Line {
         self.get(name).map_or(Ok(false), read)
     }
 
-    pub(crate) fn token_ids(&self, name: &str) -> Result<Option<Vec<u32>>, String> {
+    pub(crate) fn token_ids(&self, name: &str) -> Result<Option<Vec<u32>>, LineError> {
         let Some(Value::Array(items)) = self.get(name) else {
             return Ok(None);
         };
         let id = |value| u32::try_from(parse_integer(value)?).ok();
         let ids: Option<Vec<u32>> = items.iter().map(id).collect();
-        ids.map(Some)
-            .ok_or_else(|| format!("{name:?} must be a list of token ids, such as [1, 2]"))
+        ids.map(Some).ok_or_else(|| LineError::NotTokenIds {
+            name: name.to_owned(),
+        })
     }
 
-    pub(crate) fn count(&self, name: &str) -> Result<Option<usize>, String> {
+    pub(crate) fn count(&self, name: &str) -> Result<Option<usize>, LineError> {
         let read = |value| {
             let count = parse_integer(value).and_then(|count| usize::try_from(count).ok());
             count.ok_or_else(|| self.wrong(name, "a non-negative integer"))
@@ -126,9 +150,9 @@ mod tests {
         let read =
             line(r#"{"gold": ["NYC", 7], "tokens": 9.0, "ids": [1.0, "2"], "truncated": null}"#);
         assert_eq!(read.reference().unwrap().text(), r#"["NYC","7"]"#);
-        assert_eq!(read.count("tokens"), Ok(Some(9)));
-        assert_eq!(read.token_ids("ids"), Ok(Some(vec![1, 2])));
-        assert_eq!(read.flag("truncated"), Ok(false));
+        assert_eq!(read.count("tokens").unwrap(), Some(9));
+        assert_eq!(read.token_ids("ids").unwrap(), Some(vec![1, 2]));
+        assert!(!read.flag("truncated").unwrap());
         assert_eq!(
             line("\u{feff}{\"gold\": true}").reference().unwrap().text(),
             "true"
@@ -145,10 +169,13 @@ mod tests {
             ),
             (r#"{"answer": 1}"#, "missing field \"gold\""),
         ] {
-            let error = line(text).reference().unwrap_err();
+            let error = line(text).reference().unwrap_err().to_string();
             assert!(error.contains(word), "{error}");
         }
-        let error = line(r#"{"tokens": -1}"#).count("tokens").unwrap_err();
+        let error = line(r#"{"tokens": -1}"#)
+            .count("tokens")
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("\"tokens\" is -1; it must be a non-negative integer"),
             "{error}"
@@ -156,6 +183,7 @@ mod tests {
         assert!(
             Line::read(b"{\"gold\": \"caf\xe9\"}")
                 .unwrap_err()
+                .to_string()
                 .contains("UTF-8")
         );
     }

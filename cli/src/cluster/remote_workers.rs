@@ -146,11 +146,21 @@ fn set_path(key: &str, path: &Path) -> String {
     format!("{key}={}", toml::Value::from(path.display().to_string()))
 }
 
-fn failed(path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| format!("{}: {error}", path.display())
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: {source}")]
+struct FileError {
+    path: PathBuf,
+    source: io::Error,
 }
 
-fn create_private_folder(folder: &Path) -> Result<(), String> {
+fn failed(path: &Path) -> impl Fn(io::Error) -> FileError {
+    move |source| FileError {
+        path: path.to_owned(),
+        source,
+    }
+}
+
+fn create_private_folder(folder: &Path) -> Result<(), FileError> {
     if let Some(parent) = folder.parent() {
         fs::create_dir_all(parent).map_err(failed(parent))?;
     }
@@ -159,7 +169,7 @@ fn create_private_folder(folder: &Path) -> Result<(), String> {
 }
 
 /// Keeps runs that start together from creating the same credentials, until the file is closed.
-fn lock_credentials(folder: &Path) -> Result<File, String> {
+fn lock_credentials(folder: &Path) -> Result<File, FileError> {
     create_private_folder(folder)?;
     let path = folder.join(".lock");
     let file = File::create(&path).map_err(failed(&path))?;

@@ -87,27 +87,25 @@ pub(crate) struct Args {
     writer: synthetic::WriterArgs,
 }
 
-/// Parses the value of `--task`.
-pub(super) fn task_name(text: &str) -> Result<TaskName, String> {
-    let found = TaskName::ALL.into_iter().find(|task| task.as_str() == text);
-    found.ok_or_else(|| {
-        format!(
-            "the tasks are {}",
-            TaskName::ALL.map(TaskName::as_str).join(", ")
-        )
-    })
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnknownName {
+    #[error("the tasks are {}", TaskName::ALL.map(TaskName::as_str).join(", "))]
+    Task,
+    #[error("the repairs are {}", Repair::ALL.map(Repair::as_str).join(", "))]
+    Repair,
 }
 
-fn repair_name(text: &str) -> Result<Repair, String> {
+/// Parses the value of `--task`.
+pub(super) fn task_name(text: &str) -> Result<TaskName, UnknownName> {
+    let found = TaskName::ALL.into_iter().find(|task| task.as_str() == text);
+    found.ok_or(UnknownName::Task)
+}
+
+fn repair_name(text: &str) -> Result<Repair, UnknownName> {
     let found = Repair::ALL
         .into_iter()
         .find(|repair| repair.as_str() == text);
-    found.ok_or_else(|| {
-        format!(
-            "the repairs are {}",
-            Repair::ALL.map(Repair::as_str).join(", ")
-        )
-    })
+    found.ok_or(UnknownName::Repair)
 }
 
 impl Args {

@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
                 InputCompletion::read(&line, needs_reference)?,
             ))
         };
-        let (group, mut input) = read().map_err(|error: String| fail(error.into()))?;
+        let (group, mut input) = read().map_err(|error: lines::LineError| fail(error.into()))?;
         count_tokens(&scorer, &config, model.as_ref(), &mut input).map_err(fail)?;
         group_of.push(groups.find(group, &input));
         completions.push(input);
@@ -108,19 +108,25 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("reward {name:?} has not scored any completion: {reason}")]
+struct BrokenReward {
+    name: String,
+    reason: String,
+}
+
 /// Fails if a reward has errors and no score at all, as a run would.
-fn check_for_broken_reward(completions: &[Vec<RewardValue>]) -> Result<(), String> {
+fn check_for_broken_reward(completions: &[Vec<RewardValue>]) -> Result<(), BrokenReward> {
     let values = || completions.iter().flatten();
     let working: HashSet<&str> = values()
         .filter(|reward| reward.value.is_some())
         .map(|reward| &*reward.name)
         .collect();
     match values().find(|reward| reward.is_error && !working.contains(&*reward.name)) {
-        Some(broken) => Err(format!(
-            "reward {:?} has not scored any completion: {}",
-            broken.name,
-            broken.reason.as_deref().unwrap_or_default()
-        )),
+        Some(broken) => Err(BrokenReward {
+            name: broken.name.to_string(),
+            reason: broken.reason.clone().unwrap_or_default(),
+        }),
         None => Ok(()),
     }
 }
@@ -141,7 +147,7 @@ struct InputCompletion {
 impl InputCompletion {
     /// Parses an input line. If the line has no `row` field, reward programs receive the whole line
     /// as the dataset row. The reference answer is required only if a reward uses it.
-    fn read(line: &lines::Line, needs_reference: bool) -> Result<Self, String> {
+    fn read(line: &lines::Line, needs_reference: bool) -> Result<Self, lines::LineError> {
         let row = match line.get("row") {
             Some(Value::Object(row)) => row,
             _ => &line.0,

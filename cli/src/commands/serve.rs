@@ -288,7 +288,7 @@ impl RunLoader {
         FollowedRun {
             folder: run.folder().to_owned(),
             identity: run.identity().clone(),
-            reload: Arc::new(move || reload().map_err(|error| error.to_string())),
+            reload: Arc::new(reload),
         }
     }
 }

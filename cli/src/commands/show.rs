@@ -39,9 +39,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let (options, token) = args.port.options(&args.listen)?;
     let (known, loader) = (runs.clone(), RunLoader::with_defaults(args.compute.clone()));
     let load = move |name: &str| {
-        let folder = known.folder_of(name).map_err(|error| error.to_string())?;
-        let loaded = arguments::open_run(&folder, None).and_then(|run| loader.load(&run));
-        loaded.map_err(|error| error.to_string())
+        let folder = known.folder_of(name)?;
+        loader.load(&arguments::open_run(&folder, None)?)
     };
     let models = |admission| tina_serve::lazy_model_router(load, admission);
     let (url, _) = serve_with_routes(runs, &options, token.as_deref(), models).await?;

@@ -116,7 +116,9 @@ fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
             "reason": verification.outcome.reason(),
         })))
     };
-    judged().unwrap_or_else(|error: String| Some(json!({"line": number, "error": error})))
+    judged().unwrap_or_else(|error: lines::LineError| {
+        Some(json!({"line": number, "error": error.to_string()}))
+    })
 }
 
 #[cfg(test)]

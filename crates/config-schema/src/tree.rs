@@ -219,20 +219,35 @@ fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Location) -
     }
 }
 
+/// Why an override names no place in a config.
+#[derive(Debug, thiserror::Error)]
+pub enum OverrideError {
+    #[error("expected section.key=value, e.g. learner.lr=1e-5")]
+    NoValue,
+    #[error("`{path}` is not a path to a config key, such as learner.lr")]
+    NotAPath { path: String },
+    #[error("`{path}`: the list has {length} items, counted from 0")]
+    BeyondList { path: String, length: usize },
+    #[error("`{path}`: `{step}` is inside {kind}")]
+    InsideValue {
+        path: String,
+        step: String,
+        kind: &'static str,
+    },
+}
+
 /// Applies the override `section.key=value`. The value is parsed as TOML, or else taken as a
 /// string. A number in the path indexes a list (`reward.0.weight=2`), and the index just past the
 /// end appends an item.
-pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
+pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), OverrideError> {
     let place = Location::Set(index);
-    let (path, text) = set
-        .split_once('=')
-        .ok_or("expected section.key=value, e.g. learner.lr=1e-5")?;
+    let (path, text) = set.split_once('=').ok_or(OverrideError::NoValue)?;
     let mut node = &mut *root;
     for step in path.trim().split('.') {
         if step.is_empty() {
-            return Err(format!(
-                "`{path}` is not a path to a config key, such as learner.lr"
-            ));
+            return Err(OverrideError::NotAPath {
+                path: path.to_owned(),
+            });
         }
         if matches!(node.tree, Tree::Unset) {
             *node = Node::empty_table(place);
@@ -240,10 +255,10 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
         node = match (&mut node.tree, step.parse::<usize>()) {
             (Tree::Array(items), Ok(at)) => {
                 if at > items.len() {
-                    return Err(format!(
-                        "`{path}`: the list has {} items, counted from 0",
-                        items.len()
-                    ));
+                    return Err(OverrideError::BeyondList {
+                        path: path.to_owned(),
+                        length: items.len(),
+                    });
                 }
                 if at == items.len() {
                     items.push(Node::empty_table(place));
@@ -264,7 +279,11 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
                 &mut entries[at].node
             }
             (other, _) => {
-                return Err(format!("`{path}`: `{step}` is inside {}", other.kind()));
+                return Err(OverrideError::InsideValue {
+                    path: path.to_owned(),
+                    step: step.to_owned(),
+                    kind: other.kind(),
+                });
             }
         };
     }

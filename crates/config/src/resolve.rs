@@ -149,8 +149,8 @@ pub(crate) fn apply_overrides(root: &mut Node, sets: &[String], reader: &mut Con
             Some((key, value)) => format!("{}={value}", documented_key(key.trim())),
             None => set.clone(),
         };
-        if let Err(message) = tree::apply(root, index, &set) {
-            reader.report_error("", Some(Location::Set(index)), message);
+        if let Err(error) = tree::apply(root, index, &set) {
+            reader.report_error("", Some(Location::Set(index)), error.to_string());
         }
 
         // The value may be a table that has older names.

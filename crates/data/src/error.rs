@@ -62,6 +62,12 @@ pub enum DataError {
         explanation: String,
         source: Box<DataError>,
     },
+    /// `place` is a file, a source or a config key.
+    #[error("{place}: {source}")]
+    Invalid {
+        place: String,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     #[error("{0}")]
     Other(String),
 }
@@ -69,6 +75,16 @@ pub enum DataError {
 impl DataError {
     pub(super) fn source(text: impl Into<String>, message: impl Into<String>) -> Self {
         Self::Other(format!("{}: {}", text.into(), message.into()))
+    }
+
+    pub(super) fn invalid(
+        place: &str,
+        source: impl std::error::Error + Send + Sync + 'static,
+    ) -> Self {
+        Self::Invalid {
+            place: place.to_owned(),
+            source: Box::new(source),
+        }
     }
 
     pub(super) fn unreadable(file: &str, source: std::io::Error) -> Self {

@@ -29,7 +29,8 @@ pub mod synthetic;
 pub use conversion::{
     cells::{input_text, parsed, tokens},
     choices::{Choices, shows_choices},
-    code::{read_tests, signature_line},
+    code::{ReadTestsError, read_tests, signature_line},
+    error::ExampleError,
     example::{Example, read_example, read_raw_target},
     fields::Fields,
     filter::Filter,
@@ -38,8 +39,8 @@ pub use conversion::{
     row_reward::{RowReward, rewards_need_rows},
     sft_example::{SftExample, SftSequence},
     speakers::dialogue_messages,
-    template::PromptTemplate,
-    tools::{ToolChat, ToolList, ToolReader},
+    template::{PromptTemplate, TemplateError},
+    tools::{ToolChat, ToolError, ToolList, ToolListError, ToolReader},
     traces::Traces,
 };
 pub use dataset::{
@@ -59,6 +60,7 @@ pub use diagnostics::{
 };
 pub use error::{BadRow, DataError};
 pub use formats::{
+    error::{FolderError, MalformedRow},
     explode::can_explode,
     label_folders::{LabelledFile, entries, is_documentation},
     looks,
@@ -72,7 +74,7 @@ pub use options::ReaderOptions;
 pub use prompts::{
     prompt::Prompt,
     prompt_frame::PromptFrame,
-    question_template::QuestionTemplate,
+    question_template::{QuestionTemplate, QuestionTemplateError},
     render::{PromptRenderer, TEMPLATE_TIME, read_chat_template},
     stored_prompts::{prompts_from_json, prompts_to_json},
 };

@@ -47,9 +47,10 @@ fn tool_reader(request: &Request) -> Result<ToolReader, DetectError> {
     let Some(file) = &request.tools else {
         return Ok(ToolReader::default());
     };
-    let read = fs::read_to_string(file).map_err(|error| error.to_string());
-    let tools = read.and_then(|text| ToolList::parse(&text));
-    let tools = tools.map_err(|error| DetectError::Other(format!("--tools {file}: {error}")))?;
+    let failed =
+        |error: &dyn std::error::Error| DetectError::Other(format!("--tools {file}: {error}"));
+    let text = fs::read_to_string(file).map_err(|error| failed(&error))?;
+    let tools = ToolList::parse(&text).map_err(|error| failed(&error))?;
     Ok(ToolReader::with(tools))
 }
 

@@ -81,17 +81,27 @@ impl Instruction {
         }
         instruction.template += &PromptTemplate::escaped(&text[copied..]);
 
-        // Only `{question}` brings a row's choices and its Alpaca-style input along.
-        let fields = &instruction.fields;
-        let has_more = found.table.has("input") && !fields.iter().any(|name| name == "input")
-            || Choices::named_by(&found.table.rows, &found.columns.answer).is_some();
-        instruction.has_question = fields.iter().any(|name| name == "question")
-            || !has_more
-                && found
-                    .columns
-                    .prompt_fields()
-                    .all(|name| fields.contains(name));
+        instruction.has_question = instruction.covers_question(found);
         instruction
+    }
+
+    /// Returns whether the placeholders put all of a row's question into the prompt.
+    fn covers_question(&self, found: &Located) -> bool {
+        if self.uses("question") {
+            return true;
+        }
+
+        // Only `{question}` brings a row's choices and its Alpaca-style input along.
+        let omits_input = found.table.has("input") && !self.uses("input");
+        let has_choices = Choices::named_by(&found.table.rows, &found.columns.answer).is_some();
+        if omits_input || has_choices {
+            return false;
+        }
+        found.columns.prompt_fields().all(|name| self.uses(name))
+    }
+
+    fn uses(&self, field: &str) -> bool {
+        self.fields.iter().any(|name| name == field)
     }
 }
 
@@ -105,7 +115,11 @@ fn is_input(name: &str, found: &Located) -> bool {
     // A checker's data, such as the goal of a puzzle, may be a part of the question too.
     let is_target =
         targets.any(|target| target == name) && !columns.has_kind(&TargetKind::CheckerData);
-    name == "question" || name != "answer" && !is_target && found.table.has(name)
+    match name {
+        "question" => true,
+        "answer" => false,
+        _ => !is_target && found.table.has(name),
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 use serde::Serialize;
 use tina_data::{
     Example, ProgressCallback,
-    synthetic::{Price, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply},
+    synthetic::{
+        FileError, Price, RemoteError, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply,
+    },
 };
 use tina_detect::TargetKind;
 use tina_http_client::openai::{MissingKey, OpenAiServer};
@@ -53,13 +55,16 @@ pub enum BaselineError {
     #[error("--against-key-env: {0}")]
     Key(#[source] MissingKey),
     /// The file of cached replies can't be opened.
-    #[error("{0}")]
-    Cache(String),
+    #[error(transparent)]
+    Cache(FileError),
     #[error(
-        "--against: {message}. Run the same command again to resume. If the model doesn't allow \
+        "--against: {source}. Run the same command again to resume. If the model doesn't allow \
          replies of {max_tokens} tokens, add --against-max-tokens"
     )]
-    Request { message: String, max_tokens: u32 },
+    Request {
+        source: RemoteError,
+        max_tokens: u32,
+    },
     #[error(
         "--against: the provider's moderation refused every example of {suite}; use another provider"
     )]
@@ -177,11 +182,8 @@ impl Baseline {
         for suite in &evaluated.examples {
             let requests = questions(suite).map(|one| one.request(max_tokens));
             let (replies, error) = model.complete_all(requests);
-            if let Some(message) = error {
-                return Err(BaselineError::Request {
-                    message,
-                    max_tokens,
-                });
+            if let Some(source) = error {
+                return Err(BaselineError::Request { source, max_tokens });
             }
             if replies.iter().all(|reply| reply.is_cached) {
                 let (name, cache) = (&suite.name, cache.display());

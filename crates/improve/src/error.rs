@@ -23,9 +23,10 @@ pub enum ImproveError {
     NoHeldOut,
     #[error("the run's config.toml has no learner.lr")]
     NoLearningRate,
-    /// A correction can't be read or tokenized.
-    #[error("{0}")]
-    Correction(String),
+    #[error(transparent)]
+    CorrectionsFile(#[from] tina_serve::CorrectionsFileError),
+    #[error(transparent)]
+    Correction(#[from] tina_serve::CorrectionError),
 
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -126,7 +126,7 @@ impl<'a> Improvement<'a> {
             template: template.as_ref(),
         };
         let file = CorrectionsFile::new(self.run.folder(), rows);
-        let mut corrections = file.read().map_err(ImproveError::Correction)?;
+        let mut corrections = file.read()?;
 
         normalize_label_case(&mut corrections, data);
         corrections

@@ -40,9 +40,7 @@ pub(crate) struct TokenizedCorrection {
 
 impl TokenizedCorrection {
     pub(crate) fn new(correction: Correction, format: &ChatFormat) -> Result<Self, ImproveError> {
-        let [prompt, tokens] = correction
-            .tokens(format)
-            .map_err(ImproveError::Correction)?;
+        let [prompt, tokens] = correction.tokens(format)?;
         let sequence = TrainingSequence {
             // Rewards from 0 to 1 map to advantages from -1 to 1, so 0.5 gives no gradient.
             advantage: (2.0 * correction.reward - 1.0).into(),

@@ -6,7 +6,8 @@ use tina_base::device::{DeviceName, Hardware};
 use tina_model_files::{ModelConfig, ModelError, OpenedModel, Result, weights::Weights};
 
 use crate::{
-    Adapter, Decoder, Gpu, GpuMemory, LoadOptions, backend::Backend, cpu, cuda, real_model, torch,
+    Adapter, Decoder, Gpu, GpuMemory, GpuUnavailable, LoadOptions, backend::Backend, cpu, cuda,
+    real_model, torch,
 };
 
 /// The device that computes a model.
@@ -16,6 +17,15 @@ pub enum Device {
     Cuda(Arc<Gpu>),
     /// Each model that is loaded starts a process of its own.
     Torch(Hardware),
+}
+
+/// Why a device can't be used on this machine.
+#[derive(Debug, thiserror::Error)]
+pub enum DeviceUnavailable {
+    #[error(transparent)]
+    Gpu(#[from] GpuUnavailable),
+    #[error(transparent)]
+    Torch(#[from] tina_torch::Error),
 }
 
 impl Device {
@@ -36,13 +46,11 @@ impl Device {
     ///
     /// # Errors
     /// The error says what is missing, and how to get it.
-    pub fn check(name: DeviceName) -> Result<(), String> {
+    pub fn check(name: DeviceName) -> Result<(), DeviceUnavailable> {
         match name {
             DeviceName::Cpu => Ok(()),
-            DeviceName::Cuda(index) => Gpu::check(index.into()),
-            DeviceName::Torch(hardware) => {
-                torch::check(hardware).map_err(|error| error.to_string())
-            }
+            DeviceName::Cuda(index) => Ok(Gpu::check(index.into())?),
+            DeviceName::Torch(hardware) => Ok(torch::check(hardware)?),
         }
     }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fmt, sync::Mutex};
 use tina_base::device::{DeviceName, Hardware};
 use tina_model_files::{Dtype, ModelConfig, ModelError, OpenedModel, Result};
 
-use crate::{Device, Gpu, cuda::CudaModel, lock, torch};
+use crate::{Device, Gpu, GpuUnavailable, cuda::CudaModel, lock, torch};
 
 /// The devices of [`Device::keep_open`]. They belong to the process, as a CUDA context does.
 static KEPT_OPEN: Mutex<Vec<Device>> = Mutex::new(Vec::new());
@@ -53,8 +53,8 @@ impl<'a> BackendNeeds<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FallbackReason {
     /// The card, its driver or cuBLASLt is unsuitable.
-    #[error("{0}")]
-    Card(String),
+    #[error(transparent)]
+    Card(GpuUnavailable),
     #[error("{0}")]
     Model(String),
     #[error("teacher.source: {0}")]

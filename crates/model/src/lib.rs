@@ -54,11 +54,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use adapter::{Adapter, AdapterFolder};
 pub use control_groups::memory_kills;
 pub use cuda::{
-    CheckResult, Gpu, GpuMemory, GpuSpeed, SelfTestReport, gpu_logit_chunk_rows,
+    CheckResult, Gpu, GpuMemory, GpuSpeed, GpuUnavailable, SelfTestReport, gpu_logit_chunk_rows,
     gpu_sampling_bytes, self_test,
 };
 pub use decoder::{Decoder, PREFILL_ROWS};
-pub use device::{Device, gpu_memory, gpu_name};
+pub use device::{Device, DeviceUnavailable, gpu_memory, gpu_name};
 pub use dropout::Dropout;
 pub use export::Export;
 pub use fallback::{BackendNeeds, FallbackError, FallbackReason, TorchFallback, TorchObstacle};

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use tina_base::device::DeviceName;
 use tina_config::{AdapterTransport, RunConfig};
 use tina_model::{
-    BackendNeeds, Device, Dtype, FallbackError, FallbackReason, ModelConfig, ModelError,
-    ModelSource, TorchFallback,
+    BackendNeeds, Device, DeviceUnavailable, Dtype, FallbackError, FallbackReason, ModelConfig,
+    ModelError, ModelSource, TorchFallback,
 };
 
 use super::exclusive::{self, ExclusiveGpuError};
@@ -15,11 +15,11 @@ use super::exclusive::{self, ExclusiveGpuError};
 /// A device of the config that can't run a local process.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
-    #[error("{key}: {device} is not available: {reason}.{}", alternatives(.device, .cpu_options))]
+    #[error("{key}: {device} is not available: {source}.{}", alternatives(.device, .cpu_options))]
     Unavailable {
         key: String,
         device: DeviceName,
-        reason: String,
+        source: Box<DeviceUnavailable>,
         /// The command-line options for running without a GPU.
         cpu_options: String,
     },
@@ -174,10 +174,10 @@ impl<'a> LocalDevices<'a> {
             if fallback.map_err(self.no_backend(place))?.is_some() {
                 continue;
             }
-            Device::check(place.device).map_err(|reason| DeviceError::Unavailable {
+            Device::check(place.device).map_err(|source| DeviceError::Unavailable {
                 key: place.key.clone(),
                 device: place.device,
-                reason,
+                source: Box::new(source),
                 cpu_options: self.cpu_options(),
             })?;
         }

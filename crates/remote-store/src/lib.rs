@@ -43,7 +43,7 @@ use tokio::time::timeout;
 
 use self::http::Http;
 pub use self::{
-    manifest::Manifest,
+    manifest::{Manifest, ManifestError},
     saver::{PreviousSnapshot, SnapshotWriter},
 };
 
@@ -318,7 +318,7 @@ impl Store {
         };
         let read = Manifest::read(&json);
         read.map(|manifest| Some((manifest, version)))
-            .map_err(|message| self.damaged(format!("run.json: {message}")))
+            .map_err(|error| self.damaged(format!("run.json: {error}")))
     }
 
     /// Writes the manifest if the stored one still has the version `replaced`, or if there is none

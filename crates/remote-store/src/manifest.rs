@@ -33,6 +33,16 @@ pub(crate) struct ManifestFile {
     pub(crate) parts: Vec<String>,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("manifest format {0} is not supported by this version of Tina")]
+    UnknownFormat(u32),
+    #[error("the snapshot's path {0:?} points outside the run's folder")]
+    EscapingPath(String),
+}
+
 impl Manifest {
     pub(crate) fn new(run_id: &str, step: u64, writer: &str) -> Self {
         Self {
@@ -56,21 +66,16 @@ impl Manifest {
     }
 
     /// Parses and validates a manifest.
-    pub fn read(json: &[u8]) -> Result<Self, String> {
-        let read: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    pub fn read(json: &[u8]) -> Result<Self, ManifestError> {
+        let read: Self = serde_json::from_slice(json)?;
         if read.format != FORMAT {
-            return Err(format!(
-                "manifest format {} is not supported by this version of Tina",
-                read.format
-            ));
+            return Err(ManifestError::UnknownFormat(read.format));
         }
         // Paths must not escape the run's folder.
         let files = read.files.iter().map(|file| &file.path);
         let mut paths = files.chain(read.links.iter().flat_map(|(link, to)| [link, to]));
         if let Some(path) = paths.find(|path| !is_below(path)) {
-            return Err(format!(
-                "the snapshot's path {path:?} points outside the run's folder"
-            ));
+            return Err(ManifestError::EscapingPath(path.clone()));
         }
         drop(paths);
         Ok(read)

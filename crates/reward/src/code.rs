@@ -14,7 +14,7 @@ pub use tina_verifier::same_output;
 
 pub use self::{
     blocks::code_blocks,
-    cases::{Cases, TEST_FIELDS, Tests, reference_solution},
+    cases::{Cases, TEST_FIELDS, TestFormatError, Tests, reference_solution},
     signature::missing_signature,
 };
 use crate::{CompletionView, RewardScore, Rule, RuleOutput};

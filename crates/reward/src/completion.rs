@@ -5,7 +5,7 @@ use std::{borrow::Cow, cell::RefCell};
 use tina_reply::{ParsedReply, prefilled_tags};
 use tina_verifier::{Verification, VerifyOutcome};
 
-use crate::{Compat, ReferenceAnswer, Verifier};
+use crate::{Compat, ReferenceAnswer, Verifier, rule::LengthRewardError};
 
 /// The available information about a completion's tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,9 +80,9 @@ impl CompletionView<'_> {
         verification
     }
 
-    pub(crate) fn length(&self) -> Result<u64, String> {
+    pub(crate) fn length(&self) -> Result<u64, LengthRewardError> {
         let count = self.tokens.count().map(|count| count as u64);
-        count.ok_or_else(|| "the completion's token count is unknown".to_owned())
+        count.ok_or(LengthRewardError::NoTokenCount)
     }
 
     /// Returns the completion's length in tokens and whether its answer is correct, or the reason
@@ -93,7 +93,7 @@ impl CompletionView<'_> {
         &self,
         verifier: Verifier,
         compat: Option<Compat>,
-    ) -> Result<(u64, bool), String> {
+    ) -> Result<(u64, bool), LengthRewardError> {
         let outcome = self.outcome(verifier);
         if Compat::is_early(compat) {
             let characters = self.reply.text().chars().count() as u64;

@@ -14,7 +14,8 @@ use tina_config_schema::section;
 
 use crate::{
     Compat, CompletionView, PendingScore, Rule, RuleOutput, Verifier, VerifierName,
-    pattern::Pattern, rule::length_range,
+    pattern::Pattern,
+    rule::{LengthRewardError, length_range},
 };
 
 /// Declares a length-control reward (`l1_exact` or `l1_max`) from its own config keys and its
@@ -92,14 +93,16 @@ struct L1Settings<'a> {
 impl L1Settings<'_> {
     /// Returns the target length from the config, or else from the pattern's last match in the
     /// prompt.
-    fn target(&self, prompt: &str) -> Result<u64, String> {
+    fn target(&self, prompt: &str) -> Result<u64, LengthRewardError> {
         if let Some(target) = self.target {
             return Ok(target);
         }
         let found = self.pattern.captures_iter(prompt).last();
         found
             .and_then(|found| found.get(1)?.as_str().parse().ok())
-            .ok_or_else(|| format!("the prompt has no target length (nothing matches the regex {}); set the reward's `target` or `target_pattern`", self.pattern))
+            .ok_or_else(|| LengthRewardError::NoTargetLength {
+                pattern: self.pattern.to_string(),
+            })
     }
 }
 

@@ -50,7 +50,7 @@ pub use python::Python;
 pub use reward::{Reward, RewardKind, UnscoredPolicy};
 pub use rule::{PendingScore, Rule, RuleOutput, TokenNeeds};
 pub use tina_verifier::{
-    CommaStyle, MathConfig, ReferenceAnswer, ReferenceAnswerKind, VerifyOutcome,
+    CommaStyle, MathConfig, ReferenceAnswer, ReferenceAnswerKind, UnscoredReason, VerifyOutcome,
 };
 pub use verifier::{Verifier, VerifierName};
 

@@ -238,9 +238,17 @@ fn read_label<'a>(reply: &'a str, label: &Regex) -> Option<(&'a str, String)> {
     Some((value.as_str(), reason))
 }
 
-/// Parses the judge's reply into whether the criterion is met and the reasoning. The error
-/// describes a malformed reply.
-pub fn parse_judge_score(reply: &str) -> Result<(bool, String), String> {
+/// A reply of the judge that has no decision in the requested format.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JudgeReplyError {
+    #[error("the judge gave no verdict: {excerpt:?}")]
+    NoScore { excerpt: String },
+    #[error("the judge gave no ranking of {count} answers: {excerpt:?}")]
+    NoRanking { count: usize, excerpt: String },
+}
+
+/// Parses the judge's reply into whether the criterion is met and the reasoning.
+pub fn parse_judge_score(reply: &str) -> Result<(bool, String), JudgeReplyError> {
     let reply = ThinkBlock::strip(reply);
     // Small models omit the `Verdict:` label, and begin their reply with yes or no.
     let first_word = regex!(r"(?i)^\W*(\w+)\W*");
@@ -249,7 +257,9 @@ pub fn parse_judge_score(reply: &str) -> Result<(bool, String), String> {
     match found {
         Some((verdict, reason)) if verdict.eq_ignore_ascii_case("yes") => Ok((true, reason)),
         Some((verdict, reason)) if verdict.eq_ignore_ascii_case("no") => Ok((false, reason)),
-        _ => Err(format!("the judge gave no verdict: {:?}", shortened(reply))),
+        _ => Err(JudgeReplyError::NoScore {
+            excerpt: shortened(reply),
+        }),
     }
 }
 
@@ -287,11 +297,14 @@ impl<'a> Ranking<'a> {
     }
 
     /// Parses the judge's ranking into a reward for each completion, from 1 (best) to 0 (worst),
-    /// and the reasoning. The error describes a malformed reply.
-    pub fn read(&self, reply: &str) -> Result<(Vec<f64>, String), String> {
+    /// and the reasoning.
+    pub fn read(&self, reply: &str) -> Result<(Vec<f64>, String), JudgeReplyError> {
         let reply = ThinkBlock::strip(reply);
-        let (count, excerpt) = (self.answers.len(), shortened(reply));
-        let wrong = || format!("the judge gave no ranking of {count} answers: {excerpt:?}");
+        let count = self.answers.len();
+        let wrong = || JudgeReplyError::NoRanking {
+            count,
+            excerpt: shortened(reply),
+        };
         let label = regex!(r"(?i)\W*\branking\W*:\W*([\d >=,]+)");
         let (order, reason) = read_label(reply, label).ok_or_else(wrong)?;
         let mut worth = vec![None; count];

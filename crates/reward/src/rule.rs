@@ -1,6 +1,6 @@
 //! The [`Rule`] trait, which every reward function implements.
 
-use crate::{Compat, CompletionTokens, CompletionView, RewardScore, Verifier};
+use crate::{Compat, CompletionTokens, CompletionView, RewardScore, UnscoredReason, Verifier};
 
 /// A reward function: it declares which inputs it needs, and scores completions.
 pub trait Rule {
@@ -82,10 +82,27 @@ impl From<RewardScore> for RuleOutput {
 }
 
 /// Converts `Ok` to a score, and `Err` to an unscored result with the error as its reason.
-impl From<Result<f64, String>> for RuleOutput {
-    fn from(value: Result<f64, String>) -> Self {
-        Self::Score(value.map_or_else(RewardScore::Unscored, RewardScore::Scored))
+impl<E: std::error::Error> From<Result<f64, E>> for RuleOutput {
+    fn from(value: Result<f64, E>) -> Self {
+        Self::Score(match value {
+            Ok(score) => RewardScore::Scored(score),
+            Err(reason) => RewardScore::Unscored(reason.to_string()),
+        })
     }
+}
+
+/// Why a reward for lengths can't score a completion.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LengthRewardError {
+    #[error("the completion's token count is unknown")]
+    NoTokenCount,
+    #[error(
+        "the prompt has no target length (nothing matches the regex {pattern}); set the reward's \
+         `target` or `target_pattern`"
+    )]
+    NoTargetLength { pattern: String },
+    #[error(transparent)]
+    Unverified(#[from] UnscoredReason),
 }
 
 /// One completion's input to a group-relative reward.

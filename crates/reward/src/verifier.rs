@@ -76,7 +76,7 @@ impl Verifier {
 
     /// Returns why this verifier can't score any completion against this reference answer, or
     /// `None` if it can.
-    pub fn unscorable_reason(self, reference: &ReferenceAnswer) -> Option<String> {
+    pub fn unscorable_reason(self, reference: &ReferenceAnswer) -> Option<UnscoredReason> {
         self.verify(reference, &ParsedReply::without_prompt(""))
             .outcome
             .correctness()

@@ -116,8 +116,7 @@ impl CodeScorer {
     }
 
     pub(crate) fn read_tests(&self, row: &Row) -> Result<Tests, TestsError> {
-        read_tests(row, self.keys.tests_field.as_deref())
-            .map_err(|reason| TestsError::Unreadable { reason })
+        read_tests(row, self.keys.tests_field.as_deref()).map_err(TestsError::Unreadable)
     }
 
     /// Runs the tests of a row. The inner error says why that tells nothing about the code.

@@ -17,7 +17,9 @@ use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tina_base::threads;
 use tina_http_client::openai::{MissingKey, OpenAiServer, ServerError};
-use tina_reward::llm_judge::{INSTRUCTIONS, JudgeTask, LlmJudge, Ranking, parse_judge_score};
+use tina_reward::llm_judge::{
+    INSTRUCTIONS, JudgeReplyError, JudgeTask, LlmJudge, Ranking, parse_judge_score,
+};
 use tokio::{
     sync::{Mutex, OnceCell, Semaphore},
     task::JoinError,
@@ -43,6 +45,15 @@ struct JudgeReply {
     text: Result<String, JudgeRequestError>,
     /// A cached reply costs nothing.
     usd: f64,
+}
+
+/// Why the judge has left a completion unscored.
+#[derive(Debug, thiserror::Error)]
+enum Undecided {
+    #[error(transparent)]
+    Request(#[from] JudgeRequestError),
+    #[error(transparent)]
+    Reply(#[from] JudgeReplyError),
 }
 
 /// A failure of an LLM judge that ends the run.
@@ -171,8 +182,8 @@ impl JudgeClient {
         let mut failure = None;
         for (criterion, reply) in criteria.iter().zip(replies) {
             usd += reply.usd;
-            let text = reply.text.map_err(|error| error.to_string());
-            match text.and_then(|text| parse_judge_score(&text)) {
+            let text = reply.text.map_err(Undecided::Request);
+            match text.and_then(|text| Ok(parse_judge_score(&text)?)) {
                 Ok((is_met, reason)) => {
                     met += if is_met { criterion.weight } else { 0.0 };
                     let word = if is_met { "yes" } else { "no" };
@@ -184,7 +195,7 @@ impl JudgeClient {
 
         let total_weight: f64 = criteria.iter().map(|criterion| criterion.weight).sum();
         let (value, reason) = match failure {
-            Some(reason) => (None, reason),
+            Some(reason) => (None, reason.to_string()),
             None => (Some(met / total_weight), reasons.join("\n")),
         };
         Ok(JudgeScore {
@@ -210,8 +221,8 @@ impl JudgeClient {
             Some(question) => {
                 let reply = self.cached_reply(question).await?;
                 is_error = reply.text.is_err();
-                let text = reply.text.map_err(|error| error.to_string());
-                (text.and_then(|text| ranking.read(&text)), reply.usd)
+                let text = reply.text.map_err(Undecided::Request);
+                (text.and_then(|text| Ok(ranking.read(&text)?)), reply.usd)
             }
             None => {
                 let reason = "all completions are identical".to_owned();
@@ -222,12 +233,12 @@ impl JudgeClient {
         let mut scores = Vec::with_capacity(completions.len());
         for index in 0..completions.len() {
             let (value, reason) = match &read {
-                Ok((values, reason)) => (Some(values[index]), reason),
-                Err(reason) => (None, reason),
+                Ok((values, reason)) => (Some(values[index]), reason.clone()),
+                Err(reason) => (None, reason.to_string()),
             };
             scores.push(JudgeScore {
                 value,
-                reason: reason.clone(),
+                reason,
                 usd: usd / completions.len() as f64,
                 is_error,
             });

@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tina_data::{QuestionTemplate, ReplyWriter, ToolList, reference_message};
+use tina_data::{QuestionTemplate, ReplyWriter, ToolError, ToolList, reference_message};
+use tina_model::ModelError;
 use tina_reward::calls::ExpectedCall;
 
-use crate::{ChatFormat, UserPromptTemplate, messages, request::Fields};
+use crate::{ApiError, ChatFormat, UserPromptTemplate, messages, request::Fields};
 
 /// One line of the corrections file. The input is given by exactly one of `question`, `messages`
 /// and `prompt`. The feedback is either a reference `answer`, or a `rated` model answer with its
@@ -56,6 +57,42 @@ pub struct CorrectionFormat<'a> {
     pub template: Option<&'a QuestionTemplate>,
 }
 
+/// Why `tina improve` couldn't train on a correction.
+#[derive(Debug, thiserror::Error)]
+pub enum CorrectionError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("a correction needs exactly one of `question`, `messages` and `prompt`")]
+    AmbiguousInput,
+    #[error("a correction needs either `answer`, or `rated` with a `reward` from 0 to 1")]
+    NoFeedback,
+    #[error(transparent)]
+    Messages(ApiError),
+    #[error("the prompt is empty")]
+    EmptyPrompt,
+    #[error("the answer is empty")]
+    EmptyAnswer,
+    #[error(
+        "the answer is a tool call, but the request had no tools; send `tools`, or send \
+         `tool_choice` to use the run's tools"
+    )]
+    CallWithoutTools,
+    #[error(transparent)]
+    Tools(#[from] ToolError),
+    #[error(
+        "the correction has {length} tokens, but the model's context length is {context}; shorten it"
+    )]
+    TooLong { length: usize, context: usize },
+    /// The text is so long that it hasn't been tokenized.
+    #[error(
+        "the correction has about {estimate} tokens, but the model's context length is {context}; \
+         shorten it"
+    )]
+    FarTooLong { estimate: usize, context: usize },
+    #[error(transparent)]
+    Model(#[from] ModelError),
+}
+
 impl Correction {
     pub fn is_correct(&self) -> bool {
         self.reward >= 1.0
@@ -65,26 +102,21 @@ impl Correction {
     ///
     /// # Errors
     /// Fails if they can't be trained on, for example because they exceed the model's context.
-    pub fn tokens(&self, format: &ChatFormat) -> Result<[Vec<u32>; 2], String> {
+    pub fn tokens(&self, format: &ChatFormat) -> Result<[Vec<u32>; 2], CorrectionError> {
         let model = &format.text;
         let (tokenizer, context) = (&model.tokenizer, model.config.max_positions);
-        let too_long = |length: String| {
-            format!(
-                "the correction has {length} tokens, but the model's context length is {context}; shorten it"
-            )
-        };
+
         for text in [&self.prompt, &self.answer] {
             if let Some(estimate) = tokenizer.tokens_beyond(text, context) {
-                return Err(too_long(format!("about {estimate}")));
+                return Err(CorrectionError::FarTooLong { estimate, context });
             }
         }
         let prompt = match model.chat {
             Some(_) => tokenizer.encode(&self.prompt),
             None => tokenizer.encode_document(&self.prompt),
-        };
-        let prompt = prompt.map_err(|error| error.to_string())?;
+        }?;
         if prompt.is_empty() {
-            return Err("the prompt is empty".to_owned());
+            return Err(CorrectionError::EmptyPrompt);
         }
         let reply = reference_message(&self.answer, model);
         let replies = ReplyWriter::new(model, format.reasoning);
@@ -93,11 +125,10 @@ impl Correction {
             replies.target_tokens(&self.prompt, &reply)
         } else {
             replies.sampled_tokens(&self.prompt, &reply)
-        };
-        let answer = answer.map_err(|error| error.to_string())?;
+        }?;
         let length = prompt.len() + answer.len();
         if length > context {
-            return Err(too_long(length.to_string()));
+            return Err(CorrectionError::TooLong { length, context });
         }
         Ok([prompt, answer])
     }
@@ -105,18 +136,13 @@ impl Correction {
 
 impl CorrectionFormat<'_> {
     /// Converts a row to a correction. It fails for every row that `tina improve` can't train on.
-    pub(crate) fn check(self, row: &CorrectionRow) -> Result<Correction, String> {
+    pub(crate) fn check(self, row: &CorrectionRow) -> Result<Correction, CorrectionError> {
         let (answer, reward) = match (&row.answer, &row.rated, row.reward) {
             (Some(answer), ..) => (self.reference_answer(row, answer)?, 1.0),
             (None, Some(rated), Some(reward)) if (0.0..=1.0).contains(&reward) => {
                 (text_of(rated), reward)
             }
-            _ => {
-                return Err(
-                    "a correction needs either `answer`, or `rated` with a `reward` from 0 to 1"
-                        .to_owned(),
-                );
-            }
+            _ => return Err(CorrectionError::NoFeedback),
         };
         let last = row.messages.as_ref().and_then(|messages| messages.last());
         let last =
@@ -137,7 +163,11 @@ impl CorrectionFormat<'_> {
     }
 
     /// Returns the reference answer as text. Tool calls must match the tool definitions.
-    fn reference_answer(self, row: &CorrectionRow, answer: &Value) -> Result<String, String> {
+    fn reference_answer(
+        self,
+        row: &CorrectionRow,
+        answer: &Value,
+    ) -> Result<String, CorrectionError> {
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
         let reference =
             |tools: &[Value]| ToolList::parse(&json!(tools).to_string())?.reference(answer);
@@ -147,25 +177,20 @@ impl CorrectionFormat<'_> {
         } else if self.format.tools.is_empty() || reference(&self.format.tools).is_ok_and(is_text) {
             text_of(answer)
         } else {
-            return Err("the answer is a tool call, but the request had no tools; send `tools`, or send `tool_choice` to use the run's tools".to_owned());
+            return Err(CorrectionError::CallWithoutTools);
         };
         if answer.is_empty() {
-            return Err("the answer is empty".to_owned());
+            return Err(CorrectionError::EmptyAnswer);
         }
         Ok(answer)
     }
 
-    fn prompt(self, row: &CorrectionRow) -> Result<String, String> {
+    fn prompt(self, row: &CorrectionRow) -> Result<String, CorrectionError> {
         let messages = match (&row.question, &row.messages, &row.prompt) {
             (Some(question), None, None) => json!([{"role": "user", "content": question}]),
             (None, Some(messages), None) => json!(messages),
             (None, None, Some(prompt)) => return Ok(prompt.clone()),
-            _ => {
-                return Err(
-                    "a correction needs exactly one of `question`, `messages` and `prompt`"
-                        .to_owned(),
-                );
-            }
+            _ => return Err(CorrectionError::AmbiguousInput),
         };
         let ask = self.template.map(|template| UserPromptTemplate {
             template: template.clone(),
@@ -177,7 +202,7 @@ impl CorrectionFormat<'_> {
         let body = Map::from_iter([("messages".to_owned(), messages)]);
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
         messages::text(Fields(&body), tools, self.format, ask.as_ref())
-            .map_err(|error| error.message)
+            .map_err(CorrectionError::Messages)
     }
 
     /// Returns the simplest correction row from which `prompt` can be rebuilt. The row has a single

@@ -15,7 +15,7 @@ use tina_run::{
     folder::CORRECTIONS_FILE,
 };
 
-use crate::corrections::{Correction, CorrectionFormat, CorrectionRow};
+use crate::corrections::{Correction, CorrectionError, CorrectionFormat, CorrectionRow};
 
 /// The file that is locked during an edit, since several servers may serve one run. The corrections
 /// file itself can't be locked, because an edit may replace it.
@@ -28,9 +28,21 @@ pub(crate) struct Entry {
     pub(crate) id: String,
     pub(crate) line: usize,
     pub(crate) text: String,
-    pub(crate) correction: Result<Correction, String>,
+    pub(crate) correction: Result<Correction, CorrectionError>,
     /// The line numbers of the earlier rows that this one replaces.
     replaced: Vec<usize>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum CorrectionsFileError {
+    #[error("{path}: {source}")]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("{path}, line {line}: {source}; fix or delete this line")]
+    InvalidRow {
+        path: PathBuf,
+        line: usize,
+        source: Box<CorrectionError>,
+    },
 }
 
 #[derive(Debug)]
@@ -49,16 +61,27 @@ impl<'a> CorrectionsFile<'a> {
     ///
     /// # Errors
     /// Fails if the file can't be read or a row is invalid. The error gives the line number.
-    pub fn read(&self) -> Result<Vec<Correction>, String> {
-        let path = self.path.display();
-        let entries = self.entries().map_err(|error| format!("{path}: {error}"))?;
-        let valid = |entry: Entry| {
-            let line = entry.line;
-            entry.correction.map_err(|message| {
-                format!("{path}, line {line}: {message}; fix or delete this line")
-            })
-        };
-        entries.into_iter().map(valid).collect()
+    pub fn read(&self) -> Result<Vec<Correction>, CorrectionsFileError> {
+        let entries = self
+            .entries()
+            .map_err(|source| CorrectionsFileError::Unreadable {
+                path: self.path.clone(),
+                source,
+            })?;
+
+        let mut corrections = Vec::new();
+        for entry in entries {
+            let correction =
+                entry
+                    .correction
+                    .map_err(|source| CorrectionsFileError::InvalidRow {
+                        path: self.path.clone(),
+                        line: entry.line,
+                        source: Box::new(source),
+                    })?;
+            corrections.push(correction);
+        }
+        Ok(corrections)
     }
 
     pub(crate) fn entries(&self) -> io::Result<Vec<Entry>> {
@@ -112,7 +135,7 @@ impl<'a> CorrectionsFile<'a> {
     }
 
     fn entry(&self, line: usize, text: &str) -> Entry {
-        let row = serde_json::from_str::<CorrectionRow>(text).map_err(|error| error.to_string());
+        let row = serde_json::from_str::<CorrectionRow>(text).map_err(CorrectionError::Json);
         Entry {
             id: hex(&sha256(text.as_bytes())[..8]),
             line,

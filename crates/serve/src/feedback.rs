@@ -213,7 +213,7 @@ pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Val
     }
     let checked = rows
         .check(&row)
-        .map_err(|message| ApiError::field(field, message))?;
+        .map_err(|error| ApiError::field(field, error))?;
     if checked.is_correct() && !ExpectedCall::from_reference(&checked.answer).is_empty() {
         row.answer = serde_json::from_str(&checked.answer).ok();
     }
@@ -234,7 +234,7 @@ pub(crate) fn list(_: &Map<String, Value>, served: &ServedModel) -> Result<Value
         }),
         Err(error) => {
             let start: String = entry.text.chars().take(SHOWN_OF_INVALID).collect();
-            json!({"id": entry.id, "line": entry.line, "question": start, "error": error})
+            json!({"id": entry.id, "line": entry.line, "question": start, "error": error.to_string()})
         }
     };
     let data: Vec<Value> = entries.into_iter().map(describe).collect();

@@ -11,14 +11,27 @@ use std::{
 use tina_run::{
     RunIdentity,
     folder::CONFIG_FILE,
+    journal::JournalError,
     open::{Overrides, Run},
     provenance::Provenance,
 };
 
 use crate::ServedModel;
 
+/// The failure of a loader, which the caller of this crate supplies.
+pub(crate) type LoadError = Box<dyn Error + Send + Sync>;
+
+/// Why the followed folder has no run to serve.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FolderError {
+    #[error("{0} has no run at the moment; if it was moved, serve it from its new place")]
+    NoRun(PathBuf),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+}
+
 /// Loads whichever run is in the folder now. It blocks.
-type Reload = Arc<dyn Fn() -> Result<ServedModel, String> + Send + Sync>;
+type Reload = Arc<dyn Fn() -> Result<ServedModel, LoadError> + Send + Sync>;
 
 /// The run from which a [`ServedModel`] was loaded.
 #[derive(Clone)]
@@ -39,14 +52,11 @@ impl fmt::Debug for FollowedRun {
 
 impl FollowedRun {
     /// Returns the identity of the run that is in the folder now. This function blocks.
-    pub(crate) fn identity_now(&self) -> Result<RunIdentity, String> {
+    pub(crate) fn identity_now(&self) -> Result<RunIdentity, FolderError> {
         if !self.folder.join(CONFIG_FILE).exists() {
-            return Err(format!(
-                "{} has no run at the moment; if it was moved, serve it from its new place",
-                self.folder.display()
-            ));
+            return Err(FolderError::NoRun(self.folder.clone()));
         }
-        RunIdentity::read(&self.folder).map_err(|error| error.to_string())
+        Ok(RunIdentity::read(&self.folder)?)
     }
 
     /// Verifies the adapter in `folder` as every other command does. It must also belong to the loaded

@@ -58,8 +58,8 @@ use tina_reply::ReasoningMode;
 use tina_run::sampling::sampling_params;
 
 pub use chat::{ChatRequest, ChatResponse};
-pub use corrections::{Correction, CorrectionFormat};
-pub use corrections_file::CorrectionsFile;
+pub use corrections::{Correction, CorrectionError, CorrectionFormat};
+pub use corrections_file::{CorrectionsFile, CorrectionsFileError};
 pub use error::ApiError;
 pub use feedback::Feedback;
 pub use followed_run::FollowedRun;

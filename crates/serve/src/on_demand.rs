@@ -14,11 +14,11 @@ use tina_net::{auth::AuthPolicy, http::guard};
 use tokio::sync::Mutex;
 use tower_service::Service as _;
 
-use crate::{ApiError, ServedModel, server};
+use crate::{ApiError, ServedModel, followed_run::LoadError, server};
 
 /// Returns the routes for all runs. `load` opens a run by name and may block.
 pub fn lazy_model_router(
-    load: impl Fn(&str) -> Result<ServedModel, String> + Send + Sync + 'static,
+    load: impl Fn(&str) -> Result<ServedModel, LoadError> + Send + Sync + 'static,
     admission: AuthPolicy,
 ) -> Router {
     let (load, inner) = (Arc::new(load), admission.clone());
@@ -33,7 +33,7 @@ pub fn lazy_model_router(
                 let served = threads::run_blocking(move || load(&name)).await;
                 let served = served
                     .map_err(ApiError::internal)?
-                    .map_err(|message| ApiError::new(404, message))?;
+                    .map_err(|error| ApiError::new(404, error.to_string()))?;
                 server::router(served, inner)
             }
         };

@@ -1,8 +1,11 @@
 //! The HTTP routes of the inference server.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    fmt::Display,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use axum::{
@@ -109,12 +112,12 @@ impl FromRequestParts<Arc<ApiSource>> for CurrentApi {
     }
 }
 
-async fn unavailable_on_error<T: Send + 'static>(
-    blocking: impl FnOnce() -> Result<T, String> + Send + 'static,
+async fn unavailable_on_error<T: Send + 'static, E: Display + Send + 'static>(
+    blocking: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, ApiError> {
     let outcome = threads::run_blocking(blocking).await;
     let outcome = outcome.map_err(ApiError::internal)?;
-    outcome.map_err(|message| ApiError::new(503, message))
+    outcome.map_err(|error| ApiError::new(503, error.to_string()))
 }
 
 type HandlerResult = Result<Response, ApiError>;

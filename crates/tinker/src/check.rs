@@ -11,7 +11,7 @@ pub fn training(body: &[u8]) -> Result<(), HttpError> {
     let loss = request.loss()?;
     let read = |datum| sequences::read(datum, &loss).map(drop);
     let read = request.data.iter().try_for_each(read);
-    read.map_err(HttpError::bad_request)
+    read.map_err(|error| HttpError::bad_request(error.to_string()))
 }
 
 /// Parses the request body of `asample`, the Tinker API's sampling call.

@@ -15,8 +15,27 @@ pub(crate) struct NamedLoss {
     pub(crate) inputs: &'static [&'static str],
 }
 
+/// Why a request's `loss_fn` and `loss_fn_config` name no loss.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LossError {
+    #[error(
+        "unknown loss {0:?}; use cross_entropy, importance_sampling, ppo, cispo, gspo or dro, or \
+         forward_backward_custom for a custom loss"
+    )]
+    Unknown(String),
+    #[error(
+        "stable_reinforce is not supported by Tina, as its formula isn't published: use \
+         loss_fn=importance_sampling"
+    )]
+    StableReinforce,
+    #[error("dro needs loss_fn_config={{\"beta\": ...}}")]
+    NoBeta,
+    #[error("the loss function {name} has no loss_fn_config key {key:?}; remove that key")]
+    UnknownKey { name: String, key: String },
+}
+
 impl NamedLoss {
-    pub(crate) fn new(name: &str, constants: &HashMap<String, f64>) -> Result<Self, String> {
+    pub(crate) fn new(name: &str, constants: &HashMap<String, f64>) -> Result<Self, LossError> {
         let mut left: Vec<&String> = constants.keys().collect();
         let mut constant = |name: &str| {
             left.retain(|other| *other != name);
@@ -33,27 +52,17 @@ impl NamedLoss {
             "cispo" => (Objective::WeightClipped, clip(0.0, 4.0)),
             "gspo" => (Objective::SequenceClipped, clip(1.0 - 3e-4, 1.0 + 4e-4)),
             "dro" => {
-                let beta = constant("beta").ok_or("dro needs loss_fn_config={\"beta\": ...}")?;
+                let beta = constant("beta").ok_or(LossError::NoBeta)?;
                 (Objective::Quadratic { beta }, Clip::NONE)
             }
-            "stable_reinforce" => {
-                return Err(
-                    "stable_reinforce is not supported by Tina, as its formula isn't published: \
-                            use loss_fn=importance_sampling"
-                        .to_owned(),
-                );
-            }
-            _ => {
-                return Err(format!(
-                    "unknown loss {name:?}; use cross_entropy, importance_sampling, ppo, cispo, \
-                     gspo or dro, or forward_backward_custom for a custom loss"
-                ));
-            }
+            "stable_reinforce" => return Err(LossError::StableReinforce),
+            _ => return Err(LossError::Unknown(name.to_owned())),
         };
         if let Some(unknown) = left.first() {
-            return Err(format!(
-                "the loss function {name} has no loss_fn_config key {unknown:?}; remove that key"
-            ));
+            return Err(LossError::UnknownKey {
+                name: name.to_owned(),
+                key: (*unknown).clone(),
+            });
         }
         Ok(Self {
             loss: Loss::new(objective, clip),
@@ -79,7 +88,7 @@ mod tests {
         "dro",
     ];
 
-    fn loss(name: &str, constants: &[(&str, f64)]) -> Result<NamedLoss, String> {
+    fn loss(name: &str, constants: &[(&str, f64)]) -> Result<NamedLoss, LossError> {
         let constants = constants
             .iter()
             .map(|(name, value)| ((*name).to_owned(), *value));
@@ -107,7 +116,7 @@ mod tests {
                 "{name}"
             );
         }
-        let error = |name| loss(name, &[]).unwrap_err();
+        let error = |name| loss(name, &[]).unwrap_err().to_string();
         assert!(error("stable_reinforce").contains("use loss_fn=importance_sampling"));
         assert!(error("mse").contains("forward_backward_custom"));
         assert!(error("dro").contains("beta"));

@@ -8,27 +8,60 @@ use crate::{loss::NamedLoss, wire};
 /// teacher's top-k tokens uses k.
 const MAX_COLUMNS: usize = 64;
 
-pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequence, String> {
+/// Why a datum can't be trained on. `name` is a key of its `loss_fn_inputs`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DatumError {
+    #[error("images and audio are not supported by Tina")]
+    Media,
+    #[error("loss_fn_inputs has no {0:?}")]
+    MissingInput(&'static str),
+    #[error("{name}: {source}")]
+    Tensor {
+        name: &'static str,
+        source: wire::TensorError,
+    },
+    #[error(
+        "the loss input {name} has {rows} rows, but the sequence has {tokens} tokens; send one row \
+         per token"
+    )]
+    RowCount {
+        name: &'static str,
+        rows: usize,
+        tokens: usize,
+    },
+    #[error(
+        "the loss input {name} has {columns} columns, but target_tokens has {target_columns}; their \
+         shapes must match"
+    )]
+    ColumnCount {
+        name: &'static str,
+        columns: usize,
+        target_columns: usize,
+    },
+}
+
+pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequence, DatumError> {
     let mut tokens = Vec::new();
     for chunk in &datum.model_input {
         let Some(text) = &chunk.encoded_text else {
-            return Err("images and audio are not supported by Tina".to_owned());
+            return Err(DatumError::Media);
         };
         let (ids, _) = text.tokens.as_chunks::<4>();
         tokens.extend(ids.iter().map(|id| u32::from_le_bytes(*id)));
     }
-    let read = |name: &str| {
+    let read = |name: &'static str| {
         let tensor = datum.loss_fn_inputs.get(name);
-        let tensor = tensor.ok_or_else(|| format!("loss_fn_inputs has no {name:?}"))?;
+        let tensor = tensor.ok_or(DatumError::MissingInput(name))?;
         let (values, columns) = tensor
             .read(tokens.len() * MAX_COLUMNS)
-            .map_err(|error| format!("{name}: {error}"))?;
+            .map_err(|source| DatumError::Tensor { name, source })?;
         if values.len() != tokens.len() * columns {
             let rows = values.len() / columns.max(1);
-            return Err(format!(
-                "the loss input {name} has {rows} rows, but the sequence has {} tokens; send one row per token",
-                tokens.len()
-            ));
+            return Err(DatumError::RowCount {
+                name,
+                rows,
+                tokens: tokens.len(),
+            });
         }
         Ok((values, columns))
     };
@@ -43,9 +76,11 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
     for name in loss.inputs {
         let (values, own) = read(name)?;
         if own != columns {
-            return Err(format!(
-                "the loss input {name} has {own} columns, but target_tokens has {columns}; their shapes must match"
-            ));
+            return Err(DatumError::ColumnCount {
+                name,
+                columns: own,
+                target_columns: columns,
+            });
         }
         let values = values.into_iter().map(|value| value as f32);
         match *name {

@@ -195,7 +195,8 @@ impl ForwardBackwardRequest {
             };
             constants.insert(name.clone(), value);
         }
-        let loss = NamedLoss::new(&self.loss_fn, &constants).map_err(HttpError::bad_request)?;
+        let loss = NamedLoss::new(&self.loss_fn, &constants)
+            .map_err(|error| HttpError::bad_request(error.to_string()))?;
         self.check_nothing_is_ignored(&loss)?;
         Ok(loss)
     }
@@ -244,58 +245,75 @@ pub(crate) fn token_bytes(tokens: &[u32]) -> Vec<u8> {
     tokens.iter().flat_map(bytes).collect()
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TensorError {
+    #[error("invalid shape {0:?}")]
+    NegativeShape(Vec<i64>),
+    #[error("unsupported shape {0:?}; expected [N] or [N, K]")]
+    Dimensions(Vec<i64>),
+    #[error("shape {shape:?} is too large: at most {max_values} values are allowed")]
+    TooLarge { shape: Vec<i64>, max_values: usize },
+    #[error("unsupported element type {0}; send a tensor of float32, bfloat16, int32 or int64")]
+    ElementType(i32),
+    #[error("the tensor's {bytes} bytes are not a multiple of the element size {element}")]
+    PartialElement { bytes: usize, element: usize },
+    #[error("the tensor's {values} values don't match the shape {shape:?}")]
+    ValueCount { values: usize, shape: Vec<i64> },
+    #[error("a sparse tensor's index is out of bounds")]
+    SparseIndex,
+}
+
 fn numbers<const N: usize>(
     bytes: &[u8],
     read: impl Fn([u8; N]) -> f64,
-) -> Result<Vec<f64>, String> {
+) -> Result<Vec<f64>, TensorError> {
     let (values, rest) = bytes.as_chunks::<N>();
     if !rest.is_empty() {
-        return Err(format!(
-            "the tensor's {} bytes are not a multiple of the element size {N}",
-            bytes.len()
-        ));
+        return Err(TensorError::PartialElement {
+            bytes: bytes.len(),
+            element: N,
+        });
     }
     Ok(values.iter().map(|value| read(*value)).collect())
 }
 
-fn indices(bytes: &[u8]) -> Result<Vec<f64>, String> {
+fn indices(bytes: &[u8]) -> Result<Vec<f64>, TensorError> {
     numbers(bytes, |value| i64::from_le_bytes(value) as f64)
 }
 
 impl Tensor {
     /// Returns the number of rows and columns. The shape `[N]` counts as `[N, 1]`.
-    fn size(&self) -> Result<(usize, usize), String> {
+    fn size(&self) -> Result<(usize, usize), TensorError> {
         let shape = &self.shape;
-        let of = |size: i64| usize::try_from(size).map_err(|_| format!("invalid shape {shape:?}"));
+        let of = |size: i64| {
+            usize::try_from(size).map_err(|_| TensorError::NegativeShape(shape.clone()))
+        };
         match shape[..] {
             [rows] => Ok((of(rows)?, 1)),
             [rows, columns] => Ok((of(rows)?, of(columns)?)),
-            _ => Err(format!(
-                "unsupported shape {shape:?}; expected [N] or [N, K]"
-            )),
+            _ => Err(TensorError::Dimensions(shape.clone())),
         }
     }
 
-    fn values(&self, bytes: &[u8]) -> Result<Vec<f64>, String> {
+    fn values(&self, bytes: &[u8]) -> Result<Vec<f64>, TensorError> {
         match self.dtype {
             1 => numbers(bytes, |value| f32::from_le_bytes(value).into()),
             2 => indices(bytes),
             3 => numbers(bytes, |value| i32::from_le_bytes(value).into()),
             4 => numbers(bytes, |value| bf16::from_le_bytes(value).into()),
-            other => Err(format!(
-                "unsupported element type {other}; send a tensor of float32, bfloat16, int32 or int64"
-            )),
+            other => Err(TensorError::ElementType(other)),
         }
     }
 
     /// Returns the values in row-major order, and the number of columns. `most` limits the number
     /// of values, so that a small sparse tensor can't cause a huge allocation.
-    pub(crate) fn read(&self, most: usize) -> Result<(Vec<f64>, usize), String> {
+    pub(crate) fn read(&self, most: usize) -> Result<(Vec<f64>, usize), TensorError> {
         let shape = &self.shape;
         let (rows, columns) = self.size()?;
         let size = rows.checked_mul(columns).filter(|size| *size <= most);
-        let size = size.ok_or_else(|| {
-            format!("shape {shape:?} is too large: at most {most} values are allowed")
+        let size = size.ok_or_else(|| TensorError::TooLarge {
+            shape: shape.clone(),
+            max_values: most,
         })?;
         let values = match (&self.dense, &self.sparse_csr) {
             (None, None) => Vec::new(),
@@ -310,17 +328,17 @@ impl Tensor {
                             .get(at)
                             .filter(|at| (0.0..columns as f64).contains(at));
                         let cell = column.and_then(|at| all.get_mut(row * columns + *at as usize));
-                        *cell.ok_or("a sparse tensor's index is out of bounds")? = values[at];
+                        *cell.ok_or(TensorError::SparseIndex)? = values[at];
                     }
                 }
                 all
             }
         };
         if values.len() != size {
-            return Err(format!(
-                "the tensor's {} values don't match the shape {shape:?}",
-                values.len()
-            ));
+            return Err(TensorError::ValueCount {
+                values: values.len(),
+                shape: shape.clone(),
+            });
         }
         Ok((values, columns))
     }
@@ -374,7 +392,7 @@ mod tests {
             (dense(1, &[-1], vec![]), "shape"),
             (dense(9, &[1], vec![0; 4]), "type 9"),
         ] {
-            let error = wrong.read(9).unwrap_err();
+            let error = wrong.read(9).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
     }

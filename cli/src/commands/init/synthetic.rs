@@ -128,7 +128,7 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         }
     }
     if let Some(failure) = report.failure {
-        return Err(stopped(&failure, file).into());
+        return Err(stopped(&failure.to_string(), file).into());
     }
     Ok(Args {
         problems: file.display().to_string(),

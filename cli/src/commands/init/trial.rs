@@ -11,12 +11,16 @@ use crate::Failure;
 /// The first step also fills caches and allocates buffers, so only the others are timed.
 const STEPS: u64 = 3;
 
+#[derive(Debug, thiserror::Error)]
+#[error("expected a number of minutes above 0, such as 10")]
+pub(crate) struct InvalidMinutes;
+
 /// Parses the value of `--minutes`.
-pub(crate) fn minutes(text: &str) -> Result<f64, String> {
+pub(crate) fn minutes(text: &str) -> Result<f64, InvalidMinutes> {
     const YEAR: f64 = 365.0 * 24.0 * 60.0;
     match text.parse() {
         Ok(minutes) if minutes > 0.0 && minutes <= YEAR => Ok(minutes),
-        _ => Err("expected a number of minutes above 0, such as 10".to_owned()),
+        _ => Err(InvalidMinutes),
     }
 }
 

@@ -5,4 +5,4 @@ mod libraries;
 mod name;
 
 pub use libraries::{PYTHON_VARIABLE, SEARCHED_PLACES, nvidia_libraries, python};
-pub use name::{DeviceName, Hardware};
+pub use name::{DeviceName, Hardware, UnknownDevice};

@@ -90,11 +90,19 @@ impl fmt::Display for DeviceName {
     }
 }
 
-impl FromStr for DeviceName {
-    type Err = String;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown device `{name}`; expected {NAMES}")]
+pub struct UnknownDevice {
+    name: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let unknown = || format!("unknown device `{text}`; expected {NAMES}");
+impl FromStr for DeviceName {
+    type Err = UnknownDevice;
+
+    fn from_str(text: &str) -> Result<Self, UnknownDevice> {
+        let unknown = || UnknownDevice {
+            name: text.to_owned(),
+        };
         let torch = text.strip_prefix("torch:");
         let hardware = match torch.unwrap_or(text) {
             "cpu" => Hardware::Cpu,
@@ -160,6 +168,7 @@ mod tests {
             assert!(
                 text.parse::<DeviceName>()
                     .unwrap_err()
+                    .to_string()
                     .contains("torch:mps"),
                 "{text}"
             );

@@ -5,6 +5,7 @@ mod written;
 
 use serde_json::Value;
 
+use super::error::FieldError;
 use crate::{
     ReaderOptions,
     formats::{field_names::normalize_name, object::cell},
@@ -214,13 +215,13 @@ impl Choices {
         &self,
         answer: &Value,
         by: ChoiceAnswer,
-    ) -> Result<[String; 2], String> {
-        let place = self.place(answer, by).ok_or_else(|| {
-            format!(
-                "the answer {answer} doesn't match any of the {} choices",
-                self.texts.len()
-            )
-        })?;
+    ) -> Result<[String; 2], FieldError> {
+        let place = self
+            .place(answer, by)
+            .ok_or_else(|| FieldError::UnknownChoice {
+                answer: Box::new(answer.clone()),
+                choices: self.texts.len(),
+            })?;
         Ok([
             letter(place).to_string(),
             self.texts[place].trim().to_owned(),

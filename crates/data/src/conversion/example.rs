@@ -14,25 +14,24 @@ use tina_reward::{
 use super::{
     cells::prompt_text,
     choices::{ChoiceAnswer, Choices},
+    error::{ExampleError, FieldError},
     markup,
     speakers::dialogue_messages,
     target,
     tokenized::TokenizedRow,
-    tools::{ToolChat, ToolReader, ToolRow},
+    tools::{ToolChat, ToolError, ToolReader, ToolRow},
     traces::{joined, read_trace, reasoning_of},
     transcript::split_prompt,
 };
 use crate::{
     PromptTemplate, RowFormat,
     formats::{conversation::Conversation, field_names::IDS, object::cell},
-    rows::{Row, answers_as, field, question, shown, text},
+    rows::{Row, answers_as, field, question, text},
     signature_line,
 };
 
 /// The length above which the start of a document is taken to be more than a word.
 const MAX_WORD_BYTES: usize = 40;
-
-const NO_REWARD: &str = "no reward applies to this row; change a reward's filter, or leave the row out with data.filter";
 
 /// A question with its reference answer, before the chat template is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,10 +94,10 @@ pub fn read_example(
     prefix: Option<&str>,
     line: usize,
     format: &RowFormat,
-) -> Result<Example, String> {
+) -> Result<Example, ExampleError> {
     let rewards = &format.rewards;
     if !rewards.is_empty() && !rewards.iter().any(|reward| reward.applies_to(row)) {
-        return Err(NO_REWARD.to_owned());
+        return Err(ExampleError::NoReward);
     }
     let example = match &format.tools {
         _ if format.is_task => task(row),
@@ -133,7 +132,7 @@ pub fn read_raw_target(row: &Row, format: &RowFormat) -> Option<RawTarget> {
 }
 
 /// Replaces a dialogue that holds both the question and the answer by its messages.
-fn with_messages<'a>(row: &'a Row, format: &RowFormat) -> Result<Cow<'a, Row>, String> {
+fn with_messages<'a>(row: &'a Row, format: &RowFormat) -> Result<Cow<'a, Row>, ExampleError> {
     let name = &format.question_field;
     let is_both = format.task.is_some() && *name == format.answer_field;
     let Some(value) = row.get(name).filter(|value| is_both && **value != "") else {
@@ -144,12 +143,7 @@ fn with_messages<'a>(row: &'a Row, format: &RowFormat) -> Result<Cow<'a, Row>, S
     let messages = match dialogue_messages(value) {
         Some(messages) => messages,
         None if is_listed() => return Ok(Cow::Borrowed(row)),
-        None => {
-            return Err(format!(
-                "field {name:?} is both the question and the answer, but has no turns in a known format; \
-                 to train on whole texts, set data.task = \"document\""
-            ));
-        }
+        None => return Err(ExampleError::NoTurns { name: name.clone() }),
     };
     let mut row = row.clone();
     row.insert(name.clone(), messages);
@@ -157,7 +151,7 @@ fn with_messages<'a>(row: &'a Row, format: &RowFormat) -> Result<Cow<'a, Row>, S
 }
 
 /// Reads a whole text. Its first word is the prompt, because a prompt can't be empty.
-fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
+fn document(row: &Row, format: &RowFormat) -> Result<Example, ExampleError> {
     let name = &format.question_field;
     let whole = required(row, name, "data.question_field", |value| {
         Ok(question(value))
@@ -169,7 +163,7 @@ fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
         .filter(|(word, _)| word.len() <= MAX_WORD_BYTES);
     let (start, rest) = word.unwrap_or_else(|| whole.split_at(whole.ceil_char_boundary(1)));
     if rest.is_empty() {
-        return Err(format!("field {name:?} is too short to train on"));
+        return Err(ExampleError::ShortDocument { name: name.clone() });
     }
     Ok(Example {
         question: whole.to_owned(),
@@ -180,7 +174,7 @@ fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
 }
 
 /// Reads the question with its context, and the messages before it.
-fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, String> {
+fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, ExampleError> {
     if !format.question_fields.is_empty() {
         let question = named_values(row, format)?;
         return format
@@ -201,7 +195,7 @@ fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, Stri
 
 /// Writes each of the question's fields as a line `name: value`. Tables often have missing values, so empty
 /// fields are left out.
-fn named_values(row: &Row, format: &RowFormat) -> Result<String, String> {
+fn named_values(row: &Row, format: &RowFormat) -> Result<String, ExampleError> {
     let names = &format.question_fields;
     let line = |name: &String| {
         Some(format!(
@@ -211,15 +205,14 @@ fn named_values(row: &Row, format: &RowFormat) -> Result<String, String> {
     };
     let lines: Vec<String> = names.iter().filter_map(line).collect();
     if lines.is_empty() {
-        return Err(format!(
-            "none of data.question_fields has a value ({})",
-            names.join(", ")
-        ));
+        return Err(ExampleError::NoQuestion {
+            names: names.clone(),
+        });
     }
     Ok(lines.join("\n"))
 }
 
-fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
+fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, ExampleError> {
     let Conversation {
         earlier,
         mut question,
@@ -242,13 +235,13 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
             .collect();
         question += &signature_line(row, name, &texts.join("\n")).unwrap_or_default();
     }
-    let fill = |template: &PromptTemplate, answer: Option<&String>, key: &str| {
+    let fill = |template: &PromptTemplate, answer: Option<&String>, key: &'static str| {
         let filled = template.fill(|name| match name {
             "question" => Some(question.clone()),
             "answer" => answer.cloned(),
             _ => placeholder_text(&*field(row, name)?, format),
         });
-        filled.map_err(|name| missing(row, &name, key))
+        filled.map_err(|unfilled| ExampleError::missing_field(row, &unfilled.field, key))
     };
     let prompt = fill(&format.template, answers.first(), "data.prompt_template")?;
     let key = "data.answer_template";
@@ -278,7 +271,7 @@ fn placeholder_text(value: &Value, format: &RowFormat) -> Option<String> {
 }
 
 /// Reads a function-calling example. The prompt template applies only to the last user message.
-fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Example, String> {
+fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Example, ExampleError> {
     let fields = [&*format.question_field, &*format.answer_field];
     let ToolRow {
         mut chat,
@@ -293,15 +286,12 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
         }
     }
     if answer.is_none() && format.needs_answer_in(row) {
-        return Err(
-            "no reference answer: add a final assistant message, or set data.answer_field"
-                .to_owned(),
-        );
+        return Err(ToolError::NoAnswer.into());
     }
     let last = chat
         .messages
         .last_mut()
-        .ok_or("the conversation is empty")?;
+        .ok_or(ToolError::EmptyConversation)?;
     let question = last.text().to_owned();
     let mut prompt = question.clone();
     if last.role == ChatRole::User {
@@ -309,7 +299,9 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
             "question" => Some(question.clone()),
             _ => text(&*field(row, name)?),
         });
-        prompt = filled.map_err(|name| missing(row, &name, "data.prompt_template"))?;
+        prompt = filled.map_err(|unfilled| {
+            ExampleError::missing_field(row, &unfilled.field, "data.prompt_template")
+        })?;
         last.content = Some(prompt.clone());
     }
     Ok(Example {
@@ -324,9 +316,13 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
 
 /// Compiles a row's constraint for structured output, which is a list of choices, a JSON schema or
 /// a regular expression.
-fn grammar(row: &Row, name: &str) -> Result<String, String> {
+fn grammar(row: &Row, name: &str) -> Result<String, ExampleError> {
     let Some(value) = field(row, name).filter(|value| !value.is_null()) else {
-        return Err(missing(row, name, "data.constraint_field"));
+        return Err(ExampleError::missing_field(
+            row,
+            name,
+            "data.constraint_field",
+        ));
     };
     // CSV files store lists and objects as strings.
     let inner = value.as_str().and_then(cell);
@@ -338,16 +334,21 @@ fn grammar(row: &Row, name: &str) -> Result<String, String> {
         Value::String(regex) => Grammar::regex(regex),
         schema => Grammar::schema(schema),
     };
-    let grammar = grammar.map_err(|error| format!("data.constraint_field {name}: {error}"))?;
+    let grammar = grammar.map_err(|source| ExampleError::Constraint {
+        name: name.to_owned(),
+        source,
+    })?;
     Ok(Grammar::to_wire(Some(grammar)))
 }
 
 /// Parses a question that is a conversation: a list of messages, a string that contains such a
 /// list, or text with chat template markup.
-fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation, String>> {
+fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation, FieldError>> {
+    let read =
+        |turns: &Value| Some(Conversation::read(turns, format.options)?.map_err(FieldError::from));
     let text = match value {
         Value::String(text) if format.options.serialized_cells => text,
-        value => return Conversation::read(value, format.options),
+        value => return read(value),
     };
     let rendered_turns = if format.is_chat {
         markup::turns(text)
@@ -355,15 +356,15 @@ fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation
         None
     };
     match rendered_turns {
-        Some(Ok(turns)) => Conversation::read(&turns, format.options),
+        Some(Ok(turns)) => read(&turns),
         Some(Err(_))
             if format.task.is_some()
                 && let Some(turns) = split_prompt(text) =>
         {
-            Conversation::read(&turns, format.options)
+            read(&turns)
         }
-        Some(Err(message)) => Some(Err(message)),
-        None => Conversation::read(&cell(text)?, format.options),
+        Some(Err(error)) => Some(Err(error)),
+        None => read(&cell(text)?),
     }
 }
 
@@ -373,7 +374,7 @@ fn reference_answers(
     row: &Row,
     format: &RowFormat,
     choices: Option<&(ChoiceAnswer, Choices)>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ExampleError> {
     let key = "data.answer_field";
     let found = required(row, &format.answer_field, key, |value| {
         // Looking up the field has converted span annotations to text.
@@ -388,10 +389,8 @@ fn reference_answers(
             (None, Some(number)) if !format.label_names.is_empty() => {
                 let place = usize::try_from(number).ok();
                 let name = place.and_then(|place| format.label_names.get(place));
-                let unnamed =
-                    || format!("the label index {number} is not one of the file's class labels");
                 name.map(|name| Some(vec![name.clone()]))
-                    .ok_or_else(unnamed)
+                    .ok_or(FieldError::UnknownLabel(number))
             }
             _ => Ok(answers_as(value, format.options).map(|found| spelt_out(found, format))),
         }
@@ -407,38 +406,54 @@ fn written_by_task(
     row: &Row,
     format: &RowFormat,
     task: TaskName,
-    texts: Result<Vec<String>, String>,
+    texts: Result<Vec<String>, ExampleError>,
     input: &str,
-) -> Result<Vec<String>, String> {
-    let write = || {
-        let value =
-            target::value(row, format).map_err(|name| missing(row, name, "data.answer_field"))?;
-        let plain = match format.answer_fields[..] {
-            [] => texts.clone().unwrap_or_default(),
-            _ => Vec::new(),
-        };
-        let value = target::unparsed(row, format).unwrap_or(value);
-        let raw = target::raw(row, format, value, plain, input);
-        task.task().write_target(&raw).map_err(|message| {
-            match (&texts, &format.answer_fields[..]) {
-                // For a plain answer, the reader's own message is the more precise one.
-                (Err(own), []) if !task.has_own_metrics() && !raw.value.is_object() => own.clone(),
-                (_, []) => format!(
-                    "field {:?} {message}; it is {}",
-                    format.answer_field,
-                    shown(&raw.value)
-                ),
-                _ => format!(
-                    "data.answer_fields {message}; they are {}",
-                    shown(&raw.value)
-                ),
-            }
-        })
-    };
-    match write() {
+) -> Result<Vec<String>, ExampleError> {
+    match write_target(row, format, task, texts, input) {
         Err(_) if !format.needs_answer_in(row) => Ok(Vec::new()),
         written => written,
     }
+}
+
+fn write_target(
+    row: &Row,
+    format: &RowFormat,
+    task: TaskName,
+    texts: Result<Vec<String>, ExampleError>,
+    input: &str,
+) -> Result<Vec<String>, ExampleError> {
+    let value = target::value(row, format)
+        .map_err(|name| ExampleError::missing_field(row, name, "data.answer_field"))?;
+    let value = target::unparsed(row, format).unwrap_or(value);
+    let has_one_field = format.answer_fields.is_empty();
+    let plain = match &texts {
+        Ok(texts) if has_one_field => texts.clone(),
+        _ => Vec::new(),
+    };
+
+    let raw = target::raw(row, format, value, plain, input);
+    let source = match task.task().write_target(&raw) {
+        Ok(written) => return Ok(written),
+        Err(error) => error,
+    };
+
+    let value = Box::new(raw.value);
+    if !has_one_field {
+        return Err(ExampleError::TargetOfSeveralFields { value, source });
+    }
+    // For a plain answer, the reader's own message is the more precise one.
+    if !task.has_own_metrics()
+        && !value.is_object()
+        && let Err(own) = texts
+    {
+        return Err(own);
+    }
+    let name = format.answer_field.clone();
+    Err(ExampleError::Target {
+        name,
+        value,
+        source,
+    })
 }
 
 /// Unpacks SQuAD-style answers that are stored as a serialized object, and strips trailing
@@ -481,7 +496,7 @@ fn task(row: &Row) -> Example {
     }
 }
 
-fn tokenized(row: &Row, format: &RowFormat) -> Result<Example, String> {
+fn tokenized(row: &Row, format: &RowFormat) -> Result<Example, ExampleError> {
     let tokenized = TokenizedRow::read(row)?;
     let answers = reference_answers(row, format, None)?;
     // Deduplication compares this text.
@@ -503,25 +518,16 @@ fn json(row: &Row) -> String {
 fn required<T>(
     row: &Row,
     name: &str,
-    key: &str,
-    read: impl FnOnce(&Value) -> Result<Option<T>, String>,
-) -> Result<T, String> {
-    let value = field(row, name).ok_or_else(|| missing(row, name, key))?;
-    let read = read(&value).map_err(|message| format!("field {name:?}: {message}"))?;
-    read.ok_or_else(|| {
-        let value = if value.is_null() {
-            "null, NaN or a spreadsheet error".to_owned()
-        } else {
-            shown(&value)
-        };
-        format!("field {name:?} must be text or a number, and not empty; it is {value}")
+    key: &'static str,
+    read: impl FnOnce(&Value) -> Result<Option<T>, FieldError>,
+) -> Result<T, ExampleError> {
+    let value = field(row, name).ok_or_else(|| ExampleError::missing_field(row, name, key))?;
+    let read = read(&value).map_err(|source| ExampleError::InvalidField {
+        name: name.to_owned(),
+        source,
+    })?;
+    read.ok_or_else(|| ExampleError::NotText {
+        name: name.to_owned(),
+        value: Box::new(value.into_owned()),
     })
-}
-
-fn missing(row: &Row, name: &str, key: &str) -> String {
-    let fields: Vec<&str> = row.keys().map(String::as_str).collect();
-    format!(
-        "no field {name:?}; the row has {}; set {key}",
-        fields.join(", ")
-    )
 }

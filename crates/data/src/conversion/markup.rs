@@ -3,6 +3,8 @@
 
 use serde_json::{Value, json};
 
+use super::error::FieldError;
+
 /// The special tokens that delimit a message in the chat formats of ChatML (Qwen and others), Llama
 /// 3, Gemma and Granite. Each entry has the text before the message's role, between the role and
 /// the content, and after the content.
@@ -39,7 +41,7 @@ pub(crate) fn without_ending(answer: &str) -> &str {
 
 /// Parses a rendered prompt into a list of messages. Returns `None` if the text has no chat markup,
 /// and an error if it ends with a prefilled response or its format can't be parsed.
-pub(crate) fn turns(text: &str) -> Option<Result<Value, String>> {
+pub(crate) fn turns(text: &str) -> Option<Result<Value, FieldError>> {
     let text = text.trim_start();
     let begun = BEGINNINGS.iter().find_map(|mark| text.strip_prefix(mark));
     let text = begun.unwrap_or(text).trim_start();
@@ -50,7 +52,7 @@ pub(crate) fn turns(text: &str) -> Option<Result<Value, String>> {
         let turns = text.split(open).skip(1);
         let turns: Option<Vec<_>> = turns.map(|turn| turn.split_once(middle)).collect();
         let Some(mut turns) = turns.filter(|turns| !turns.is_empty()) else {
-            return Some(Err(unparseable_markup_error(open)));
+            return Some(Err(FieldError::AlreadyRendered { mark: open }));
         };
         // Drop the generation prompt, which is an empty final message.
         let next = turns.pop_if(|(_, message_text)| message_text.trim().is_empty());
@@ -59,7 +61,7 @@ pub(crate) fn turns(text: &str) -> Option<Result<Value, String>> {
                 .last()
                 .is_some_and(|(_, message_text)| !message_text.contains(close))
         {
-            return Some(Err(unparseable_markup_error(open)));
+            return Some(Err(FieldError::AlreadyRendered { mark: open }));
         }
         let turns = turns.into_iter().map(|(role, message_text)| {
             let message_text = message_text.split(close).next().unwrap_or(message_text);
@@ -68,14 +70,7 @@ pub(crate) fn turns(text: &str) -> Option<Result<Value, String>> {
         return Some(Ok(turns.collect()));
     }
     let other = OTHERS.iter().find(|mark| text.starts_with(**mark))?;
-    Some(Err(unparseable_markup_error(other)))
-}
-
-fn unparseable_markup_error(mark: &str) -> String {
-    format!(
-        "the prompt begins with {mark}: it is already rendered with a chat template and can't be converted \
-         to another one; set data.chat = false to use it unchanged"
-    )
+    Some(Err(FieldError::AlreadyRendered { mark: other }))
 }
 
 #[cfg(test)]
@@ -107,7 +102,7 @@ mod tests {
             "<s>[INST] 1 + 1? [/INST]",
             "<|im_start|>",
         ] {
-            let error = turns(text).unwrap().unwrap_err();
+            let error = turns(text).unwrap().unwrap_err().to_string();
             assert!(error.contains("data.chat = false"), "{error}");
         }
     }

@@ -11,13 +11,14 @@
 //! - `target` reads a target through the run's task. `choices` handles multiple choice, `tools`
 //!   function calling, `code` programming problems, and `decisions` annotation exports.
 //! - `tokenized` reads rows that are already tokenized, whose labels give an `sft_example`.
-//! - `row_reward` says what the rewards need of a row.
+//! - `row_reward` says what the rewards need of a row, and `error` why a row isn't an example.
 
 pub(crate) mod cells;
 pub(crate) mod choices;
 pub(crate) mod code;
 pub(crate) mod decisions;
 pub(crate) mod defaults;
+pub(crate) mod error;
 pub(crate) mod example;
 pub(crate) mod fields;
 pub(crate) mod filter;

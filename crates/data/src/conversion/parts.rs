@@ -4,7 +4,10 @@
 use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
 
-use super::cells::{prompt_text, tokens};
+use super::{
+    cells::{prompt_text, tokens},
+    error::ExampleError,
+};
 use crate::{
     RowFormat,
     formats::conversation::{Conversation, history},
@@ -51,11 +54,11 @@ impl Parts {
         mut conversation: Conversation,
         row: &Row,
         format: &RowFormat,
-    ) -> Result<Conversation, String> {
+    ) -> Result<Conversation, ExampleError> {
         if let Some(place) = self.find_media(row, &conversation.question) {
-            return Err(format!(
-                "the example has images, video or audio ({place}), but the model accepts only text"
-            ));
+            return Err(ExampleError::Media {
+                place: place.to_owned(),
+            });
         }
 
         let mut texts = Vec::new();

@@ -11,9 +11,34 @@ enum TemplateSegment {
     Field(String),
 }
 
+/// Why a template can't be parsed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TemplateError {
+    #[error("the placeholder `{{{0}` has no closing brace")]
+    Unclosed(String),
+    #[error("`}}` without `{{`; write `}}}}` for a brace")]
+    Unopened,
+    #[error(
+        "the placeholder `{{}}` names no field; put a field name in it, or write `{{{{}}}}` for \
+         literal braces"
+    )]
+    Unnamed,
+    #[error(
+        "the template has no {{field}} placeholder, so every prompt would be the same; add one, such \
+         as {{question}}"
+    )]
+    NoPlaceholder,
+}
+
+/// The first placeholder of a template for which there is no text.
+#[derive(Debug, PartialEq, Eq)]
+pub struct UnfilledPlaceholder {
+    pub field: String,
+}
+
 impl PromptTemplate {
     /// Parses a template. `{{` and `}}` are literal braces.
-    pub fn parse(template: &str) -> Result<Self, String> {
+    pub fn parse(template: &str) -> Result<Self, TemplateError> {
         let mut parts = Vec::new();
         let mut text = String::new();
         let mut chars = template.chars().peekable();
@@ -30,21 +55,19 @@ impl PromptTemplate {
                             Some('}') => break,
                             Some(c) if c != '{' => field.push(c),
                             _ => {
-                                return Err(format!(
-                                    "the placeholder `{{{field}` has no closing brace"
-                                ));
+                                return Err(TemplateError::Unclosed(field));
                             }
                         }
                     }
                     if field.trim().is_empty() {
-                        return Err("the placeholder `{}` names no field; put a field name in it, or write `{{}}` for literal braces".to_owned());
+                        return Err(TemplateError::Unnamed);
                     }
                     if !text.is_empty() {
                         parts.push(TemplateSegment::Text(std::mem::take(&mut text)));
                     }
                     parts.push(TemplateSegment::Field(field.trim().to_owned()));
                 }
-                '}' => return Err("`}` without `{`; write `}}` for a brace".to_owned()),
+                '}' => return Err(TemplateError::Unopened),
                 _ => text.push(c),
             }
         }
@@ -55,7 +78,7 @@ impl PromptTemplate {
             .iter()
             .any(|part| matches!(part, TemplateSegment::Field(_)))
         {
-            return Err("the template has no {field} placeholder, so every prompt would be the same; add one, such as {question}".to_owned());
+            return Err(TemplateError::NoPlaceholder);
         }
         Ok(Self { parts })
     }
@@ -95,12 +118,16 @@ impl PromptTemplate {
         })
     }
 
-    /// Fills in the template, calling `field` for the text of each placeholder. The error is the
-    /// name of the first missing field.
-    pub fn fill(&self, field: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+    /// Fills in the template, calling `field` for the text of each placeholder.
+    pub fn fill(
+        &self,
+        field: impl Fn(&str) -> Option<String>,
+    ) -> Result<String, UnfilledPlaceholder> {
         let part = |part: &TemplateSegment| match part {
             TemplateSegment::Text(text) => Ok(text.clone()),
-            TemplateSegment::Field(name) => field(name).ok_or_else(|| name.clone()),
+            TemplateSegment::Field(name) => field(name).ok_or_else(|| UnfilledPlaceholder {
+                field: name.clone(),
+            }),
         };
         self.parts.iter().map(part).collect()
     }
@@ -111,8 +138,10 @@ mod tests {
     use super::*;
 
     fn fill(template: &str) -> Result<String, String> {
-        PromptTemplate::parse(template)?
+        PromptTemplate::parse(template)
+            .map_err(|error| error.to_string())?
             .fill(|name| (name == "question").then(|| "1 + {x}?".to_owned()))
+            .map_err(|unfilled| unfilled.field)
     }
 
     #[test]

@@ -17,14 +17,36 @@ pub(crate) struct TokenizedRow {
     targets: Vec<Range<usize>>,
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenizedRowError {
+    #[error("no field \"input_ids\", which data.tokenized needs")]
+    NoIds,
+    #[error("\"input_ids\" must have one or more token ids, none negative")]
+    InvalidIds,
+    #[error("{0:?} must be a list of integers")]
+    NotIntegers(&'static str),
+    #[error("there are {labels} labels for {ids} input_ids")]
+    LabelCount { labels: usize, ids: usize },
+    #[error(
+        "label {position} is {label}, but must be {IGNORE_INDEX} or the token itself, {token}; don't \
+         shift the labels"
+    )]
+    ShiftedLabel {
+        position: usize,
+        label: i64,
+        token: i64,
+    },
+    #[error("no token after the first has a label, so there is nothing to train on")]
+    NoTarget,
+}
+
 impl TokenizedRow {
-    pub(crate) fn read(row: &Row) -> Result<Self, String> {
+    pub(crate) fn read(row: &Row) -> Result<Self, TokenizedRowError> {
         let ids = integers(row, "input_ids")?;
-        let ids = ids.ok_or("no field \"input_ids\", which data.tokenized needs")?;
+        let ids = ids.ok_or(TokenizedRowError::NoIds)?;
         let tokens: Result<Vec<u32>, _> = ids.iter().map(|&id| u32::try_from(id)).collect();
         let tokens = tokens.ok().filter(|tokens| !tokens.is_empty());
-        let tokens =
-            tokens.ok_or("\"input_ids\" must have one or more token ids, none negative")?;
+        let tokens = tokens.ok_or(TokenizedRowError::InvalidIds)?;
         let targets = match integers(row, "labels")? {
             Some(labels) => target_spans(&ids, &labels)?,
             None => Vec::new(),
@@ -54,7 +76,7 @@ impl TokenizedRow {
     }
 }
 
-fn integers(row: &Row, name: &str) -> Result<Option<Vec<i64>>, String> {
+fn integers(row: &Row, name: &'static str) -> Result<Option<Vec<i64>>, TokenizedRowError> {
     let Some(value) = row.get(name).filter(|value| !value.is_null()) else {
         return Ok(None);
     };
@@ -62,24 +84,26 @@ fn integers(row: &Row, name: &str) -> Result<Option<Vec<i64>>, String> {
     let numbers = items.and_then(|items| items.iter().map(Value::as_i64).collect());
     numbers
         .map(Some)
-        .ok_or_else(|| format!("{name:?} must be a list of integers"))
+        .ok_or(TokenizedRowError::NotIntegers(name))
 }
 
 /// Finds the runs of labelled tokens. The first token is never a target, because there is no token
 /// to predict it from.
-fn target_spans(ids: &[i64], labels: &[i64]) -> Result<Vec<Range<usize>>, String> {
+fn target_spans(ids: &[i64], labels: &[i64]) -> Result<Vec<Range<usize>>, TokenizedRowError> {
     if labels.len() != ids.len() {
-        let (labels, ids) = (labels.len(), ids.len());
-        return Err(format!("there are {labels} labels for {ids} input_ids"));
+        return Err(TokenizedRowError::LabelCount {
+            labels: labels.len(),
+            ids: ids.len(),
+        });
     }
     let mut spans: Vec<Range<usize>> = Vec::new();
     for at in (1..ids.len()).filter(|&at| labels[at] != IGNORE_INDEX) {
         if labels[at] != ids[at] {
-            return Err(format!(
-                "label {at} is {}, but must be {IGNORE_INDEX} or the token itself, {}; don't shift \
-                 the labels",
-                labels[at], ids[at]
-            ));
+            return Err(TokenizedRowError::ShiftedLabel {
+                position: at,
+                label: labels[at],
+                token: ids[at],
+            });
         }
         match spans.last_mut() {
             Some(span) if span.end == at => span.end += 1,
@@ -87,7 +111,7 @@ fn target_spans(ids: &[i64], labels: &[i64]) -> Result<Vec<Range<usize>>, String
         }
     }
     if spans.is_empty() {
-        return Err("no token after the first has a label, so there is nothing to train on".into());
+        return Err(TokenizedRowError::NoTarget);
     }
     Ok(spans)
 }
@@ -96,7 +120,7 @@ fn target_spans(ids: &[i64], labels: &[i64]) -> Result<Vec<Range<usize>>, String
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<TokenizedRow, String> {
+    fn read(text: &str) -> Result<TokenizedRow, TokenizedRowError> {
         TokenizedRow::read(&serde_json::from_str(text).unwrap())
     }
 
@@ -136,7 +160,7 @@ mod tests {
                 "nothing to train on",
             ),
         ] {
-            let error = read(row).unwrap_err();
+            let error = read(row).unwrap_err().to_string();
             assert!(error.contains(expected), "{row}: {error}");
         }
     }

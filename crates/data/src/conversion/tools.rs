@@ -7,6 +7,7 @@
 //! - `schema` validates arguments against a function's JSON schema.
 //! - [`ToolReader`] combines these to read the rows of a source.
 
+mod error;
 mod list;
 mod messages;
 mod parts;
@@ -30,6 +31,7 @@ use crate::{
     rows::{Row, field, text},
 };
 
+pub use error::{ToolError, ToolListError};
 pub use list::ToolList;
 
 /// Names of the field with a row's tool definitions.
@@ -105,7 +107,7 @@ impl ToolList {
     ///
     /// # Errors
     /// Fails if a call doesn't match these tool definitions.
-    pub fn reference(&self, answer: &Value) -> Result<String, String> {
+    pub fn reference(&self, answer: &Value) -> Result<String, ToolError> {
         // Anthropic and Gemini clients put tool calls among the content parts of a message.
         let turns = parts::plain(&serde_json::json!({"content": answer}));
         let answer = turns
@@ -123,16 +125,15 @@ impl ToolList {
         let is_typed =
             text.ends_with(')') && text.split_once('(').is_some_and(|(name, _)| is_name(name));
         let listed = Value::from(format!("[{}]", text.replace(")\n", "), ")));
-        match TargetResponse::read(if is_typed { &listed } else { answer }, self, &ReaderOptions::DEFAULT)? {
-            Some(TargetResponse::Text(_)) if is_typed => Err(
-                "the answer isn't a valid call to an available tool; write name(argument=\"value\")"
-                    .to_owned(),
-            ),
+        match TargetResponse::read(
+            if is_typed { &listed } else { answer },
+            self,
+            &ReaderOptions::DEFAULT,
+        )? {
+            Some(TargetResponse::Text(_)) if is_typed => Err(ToolError::AnswerNotACall),
             Some(answer) => answer.check(self).map(|()| answer.into_reference(self)),
             None if answer.is_string() => Ok(String::new()),
-            None => Err(
-                "the answer must be text, or a list of tool calls with `name` and `arguments`".to_owned(),
-            ),
+            None => Err(ToolError::AnswerOfWrongType),
         }
     }
 }
@@ -156,7 +157,7 @@ impl ToolReader {
         }
     }
 
-    fn shared(&self, value: &Value) -> Result<Arc<ToolList>, String> {
+    fn shared(&self, value: &Value) -> Result<Arc<ToolList>, ToolListError> {
         let text = match value {
             Value::String(text) => text.clone(),
             value => value.to_string(),
@@ -179,7 +180,7 @@ impl ToolReader {
         &self,
         row: &Row,
         from_system: Option<Value>,
-    ) -> Result<Arc<ToolList>, String> {
+    ) -> Result<Arc<ToolList>, ToolListError> {
         let from_fields = TOOLS
             .iter()
             .filter_map(|name| row.get(*name))
@@ -194,15 +195,14 @@ impl ToolReader {
     }
 
     /// Parses a row. `fields` are the preferred names of the question field and the answer field.
-    pub(crate) fn read(&self, row: &Row, fields: [&str; 2]) -> Result<ToolRow, String> {
+    pub(crate) fn read(&self, row: &Row, fields: [&str; 2]) -> Result<ToolRow, ToolError> {
         let [question, answer] = fields;
         let find = |name: &str, others: &[&str]| {
             let mut names = std::iter::once(name).chain(others.iter().copied());
             names.find_map(|name| Some((name.to_owned(), field(row, name)?.into_owned())))
         };
-        let (question, conversation) = find(question, &QUESTIONS).ok_or(
-            "the row has no conversation; set data.question_field to the field that contains it",
-        )?;
+        let (question, conversation) =
+            find(question, &QUESTIONS).ok_or(ToolError::NoConversation)?;
         let mut dialogue = Dialogue::read(&conversation)?;
         if let Some(system) = system_message(row) {
             dialogue.add_system(&system);

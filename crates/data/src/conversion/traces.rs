@@ -7,9 +7,10 @@ use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
 use tina_reply::ThinkBlock;
 
+use super::error::ExampleError;
 use crate::{
     formats::reasoning::part_text,
-    rows::{Row, field, shown},
+    rows::{Row, field},
 };
 
 /// The reasoning of an example that is in neither its prompt nor its reference answer. Runs store
@@ -66,7 +67,7 @@ pub(crate) fn joined<'a>(reasoning: Option<&str>, answer: &'a str) -> Cow<'a, st
 pub(crate) fn read_trace(
     row: &Row,
     reasoning_field: Option<&str>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, ExampleError> {
     let Some(name) = reasoning_field else {
         return Ok(None);
     };
@@ -76,10 +77,10 @@ pub(crate) fn read_trace(
         Value::String(_) => part_text(&value),
         Value::Array(steps) if steps.iter().all(Value::is_string) => part_text(&value),
         other => {
-            return Err(format!(
-                "field {name:?} (data.reasoning_field) must be a text or a list of texts; it is {}",
-                shown(other)
-            ));
+            return Err(ExampleError::Reasoning {
+                name: name.to_owned(),
+                value: Box::new(other.clone()),
+            });
         }
     };
 

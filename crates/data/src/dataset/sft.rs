@@ -1,6 +1,7 @@
 //! Builds the target tokens for supervised fine-tuning (SFT), which the `[sft]` section configures.
 
 mod block_layout;
+mod error;
 mod own_delimiters;
 mod reply_writer;
 mod turns;
@@ -12,6 +13,7 @@ use tina_model_files::{ChatMessage, TextModel};
 use tina_reply::ReplyStart;
 use tina_reward::ReferenceAnswer;
 
+use self::error::SftTargetError;
 use crate::{
     DataError, Dataset, Prompt,
     conversion::{
@@ -61,7 +63,7 @@ pub fn sft_schedule(
                 continue;
             }
             let example = writer.example(&prompt, step);
-            examples.push(example.map_err(|reason| unusable_example(&prompt.id, &reason))?);
+            examples.push(example.map_err(|error| unusable_example(&prompt.id, error))?);
             if schedule.warning.is_none() && writer.drops_reasoning(&prompt) {
                 schedule.warning = Some(dropped_reasoning_warning(&prompt.id));
             }
@@ -84,8 +86,8 @@ pub fn sft_schedule(
     Ok(schedule)
 }
 
-fn unusable_example(id: &str, reason: &str) -> DataError {
-    DataError::Other(format!("sft: example {id} can't be used: {reason}"))
+fn unusable_example(id: &str, error: SftTargetError) -> DataError {
+    DataError::invalid(&format!("sft: example {id} can't be used"), error)
 }
 
 fn dropped_reasoning_warning(id: &str) -> String {
@@ -120,7 +122,7 @@ impl<'a> TargetWriter<'a> {
     }
 
     /// Returns the target of a prompt in a step.
-    fn example(&self, prompt: &Prompt, step: u64) -> Result<SftExample, String> {
+    fn example(&self, prompt: &Prompt, step: u64) -> Result<SftExample, SftTargetError> {
         if self.config.data.tokenized {
             let example = labelled_tokens(prompt)?;
             self.check_length(example.length())?;
@@ -129,24 +131,22 @@ impl<'a> TargetWriter<'a> {
 
         let mut example = SftExample::new(self.target(&prompt.text, &self.reply(prompt, step)?)?);
         for earlier in &prompt.traces.earlier_replies {
-            let tokens = self.model.tokenizer.encode(&earlier.prompt);
             example.separate.push(SftSequence {
-                prompt: tokens.map_err(|error| error.to_string())?,
+                prompt: self.model.tokenizer.encode(&earlier.prompt)?,
                 target: self.target(&earlier.prompt, &earlier.message)?,
             });
         }
 
         match &self.reply_header {
-            Some(header) if example.separate.is_empty() => {
-                turns::with_earlier_replies(example, prompt, header, self.model)
-                    .map_err(|error| error.to_string())
-            }
+            Some(header) if example.separate.is_empty() => Ok(turns::with_earlier_replies(
+                example, prompt, header, self.model,
+            )?),
             _ => Ok(example),
         }
     }
 
     /// Returns the message with which the model should respond to a prompt in a step.
-    fn reply(&self, prompt: &Prompt, step: u64) -> Result<ChatMessage, String> {
+    fn reply(&self, prompt: &Prompt, step: u64) -> Result<ChatMessage, SftTargetError> {
         if let Some(field) = &self.config.sft.solution_field {
             let mut reply = reference_message(&solution(prompt, field)?, self.model);
             // Any other reasoning belongs to the message that the solution replaces.
@@ -171,21 +171,16 @@ impl<'a> TargetWriter<'a> {
         })
     }
 
-    fn target(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>, String> {
-        let tokens = self
-            .format
-            .target_tokens(prompt, reply)
-            .map_err(|error| error.to_string())?;
+    fn target(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>, SftTargetError> {
+        let tokens = self.format.target_tokens(prompt, reply)?;
         self.check_length(tokens.len())?;
         Ok(tokens)
     }
 
-    fn check_length(&self, length: usize) -> Result<(), String> {
+    fn check_length(&self, length: usize) -> Result<(), SftTargetError> {
         let max_tokens = self.config.max_tokens() as usize;
         if length > max_tokens {
-            return Err(format!(
-                "the SFT target has {length} tokens, but completions are limited to {max_tokens}: raise sampling.max_tokens to {length}"
-            ));
+            return Err(SftTargetError::TooLong { length, max_tokens });
         }
         Ok(())
     }
@@ -211,28 +206,29 @@ fn has_reasoning_field(config: &RunConfig) -> bool {
 }
 
 /// Returns the target of a row that is already tokenized.
-fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, String> {
-    let row = object(prompt.row.as_deref().unwrap_or_default());
-    let row = row.map_err(|error| error.to_string())?;
+fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, SftTargetError> {
+    let row = object(prompt.row.as_deref().unwrap_or_default())?;
     let example = TokenizedRow::read(&row)?.sft_example();
-    example.ok_or_else(|| "its row has no \"labels\" to train on".to_owned())
+    example.ok_or(SftTargetError::NoLabels)
 }
 
-fn answer(reference: &ReferenceAnswer) -> Result<&str, String> {
+fn answer(reference: &ReferenceAnswer) -> Result<&str, SftTargetError> {
     match reference.text().trim() {
-        "" => Err("the example has no reference answer to train on".to_owned()),
+        "" => Err(SftTargetError::NoAnswer),
         text => Ok(text),
     }
 }
 
 /// Returns the worked solution in a field of the example's row.
-fn solution(prompt: &Prompt, field: &str) -> Result<String, String> {
+fn solution(prompt: &Prompt, field: &str) -> Result<String, SftTargetError> {
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
     let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
     let solution = solution.map(|text| strip_gsm8k_markup(&text));
-    solution.filter(|text| !text.is_empty()).ok_or_else(|| {
-        format!("the example's row has no text in the field {field:?} (sft.solution_field)")
-    })
+    solution
+        .filter(|text| !text.is_empty())
+        .ok_or_else(|| SftTargetError::NoSolution {
+            field: field.to_owned(),
+        })
 }
 
 /// Removes GSM8K markup that the model shouldn't learn. Calculator annotations (`<<48/2=24>>`) are
@@ -299,7 +295,12 @@ mod tests {
             solution(&example, "worked").unwrap(),
             "He has 48/2 = 24 left.\nThe answer is 24."
         );
-        assert!(solution(&example, "work").unwrap_err().contains("\"work\""));
+        assert!(
+            solution(&example, "work")
+                .unwrap_err()
+                .to_string()
+                .contains("\"work\"")
+        );
         assert!(answer(&prompt("", None).reference).is_err());
     }
 

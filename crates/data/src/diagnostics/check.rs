@@ -125,8 +125,8 @@ fn check_sources(config: &RunConfig, reader: &mut ConfigReader) {
 }
 
 fn check_template(key: &str, template: &str, reader: &mut ConfigReader) {
-    if let Err(message) = PromptTemplate::parse(template) {
-        reader.error_at(key, message);
+    if let Err(error) = PromptTemplate::parse(template) {
+        reader.error_at(key, error.to_string());
     }
 }
 

@@ -167,6 +167,7 @@ fn analyze(stored: StoredReference<'_>, rewards: &[Reward], scopes: &[RewardScop
             && let Some(verifier) = reward.kind.rule().verifier()
             && let Some(reason) = verifier.unscorable_reason(&reference)
         {
+            let reason = reason.to_string();
             unverifiable = Some(UnverifiableReference {
                 problem: stored.example_id.to_owned(),
                 reference: shortened(stored.text),

@@ -3,7 +3,10 @@
 
 use std::io::BufRead as _;
 
-use super::text::{Text, checked};
+use super::{
+    error::MalformedRow,
+    text::{Text, checked},
+};
 use crate::{
     DataError,
     rows::{RawRow, Row, Rows},
@@ -197,7 +200,7 @@ pub(crate) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
                 Ok(line) if !ends_sentence(line) => sentence.add(number, line, &columns),
                 Ok(_) if sentence.first_line.is_some() => break,
                 Ok(_) => {}
-                Err(message) => sentence.fail(number, &message),
+                Err(error) => sentence.fail(number, error),
             }
         }
         sentence.into_row(&columns).map(Ok)
@@ -213,7 +216,7 @@ struct Sentence {
     /// The value of a comment such as `# intent = play_music`.
     intent: Option<String>,
     /// The first malformed line makes the whole sentence a bad row.
-    error: Option<String>,
+    error: Option<MalformedRow>,
 }
 
 impl Sentence {
@@ -226,25 +229,26 @@ impl Sentence {
         } else if let Some(intent) = line.strip_prefix("# intent") {
             self.intent = Some(intent.trim_matches([' ', '=', ':', '\r']).to_owned());
         } else if !is_comment(line) && !is_multiword(line) {
-            let message = format!(
-                "write {} columns, with a tag such as O or B-PER in column {}",
-                columns.count,
-                columns.tags[0] + 1
-            );
-            self.fail(number, &message);
+            let error = MalformedRow::NoTag {
+                columns: columns.count,
+                tag_column: columns.tags[0] + 1,
+            };
+            self.fail(number, error);
         }
     }
 
-    fn fail(&mut self, number: usize, message: &str) {
+    fn fail(&mut self, number: usize, error: MalformedRow) {
         self.first_line.get_or_insert(number);
-        self.error
-            .get_or_insert_with(|| format!("line {number}: {message}"));
+        self.error.get_or_insert_with(|| MalformedRow::InLine {
+            number,
+            source: Box::new(error),
+        });
     }
 
     fn into_row(self, columns: &Columns) -> Option<RawRow> {
         let number = self.first_line?;
-        if let Some(message) = self.error {
-            return Some(RawRow::ready(number, Err(message)));
+        if let Some(error) = self.error {
+            return Some(RawRow::ready(number, Err(error)));
         }
         let mut row = Row::from_iter([("tokens".to_owned(), self.tokens.into())]);
         for (layer, column) in columns.tags.iter().enumerate() {
@@ -279,7 +283,12 @@ mod tests {
             .rows_as(&[], &FileReading::new(options, options.repairs(&[])))?;
         let rows = rows.map(|row| row.unwrap().parse());
         Ok(rows
-            .map(|(line, row)| (line, row.map(Value::Object)))
+            .map(|(line, row)| {
+                (
+                    line,
+                    row.map(Value::Object).map_err(|error| error.to_string()),
+                )
+            })
             .collect())
     }
 

@@ -169,6 +169,18 @@ pub(crate) fn history(value: &Value, options: &ReaderOptions) -> Option<Vec<Chat
     Some(pairs?.concat())
 }
 
+/// Why a conversation can't be a prompt.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConversationError {
+    #[error(
+        "turn {turn} of the conversation has non-text content, such as an image, but the model \
+         accepts only text"
+    )]
+    NotText { turn: usize },
+    #[error("the conversation has no final user message to respond to")]
+    NoQuestion,
+}
+
 impl Conversation {
     /// Creates a single-turn conversation.
     pub(crate) fn from_question(question: String) -> Self {
@@ -179,7 +191,10 @@ impl Conversation {
     /// Parses a conversation and drops trailing assistant messages, which the model has to
     /// generate. Returns `None` if the value isn't a conversation, and an error if a message isn't
     /// text or the conversation doesn't end with a user message.
-    pub(crate) fn read(value: &Value, options: &ReaderOptions) -> Option<Result<Self, String>> {
+    pub(crate) fn read(
+        value: &Value,
+        options: &ReaderOptions,
+    ) -> Option<Result<Self, ConversationError>> {
         let mut turns = turns(value, options)?;
         while turns.last().is_some_and(|turn| turn.role == "assistant") {
             turns.pop();
@@ -187,11 +202,7 @@ impl Conversation {
         let mut earlier = Vec::with_capacity(turns.len());
         for (index, turn) in turns.iter().enumerate() {
             let Some(message) = turn.parse(options) else {
-                return Some(Err(format!(
-                    "turn {} of the conversation has non-text content, such as an image, but the model \
-                     accepts only text",
-                    index + 1
-                )));
+                return Some(Err(ConversationError::NotText { turn: index + 1 }));
             };
             earlier.push(message);
         }
@@ -202,7 +213,7 @@ impl Conversation {
                     question: last.content.unwrap_or_default(),
                 })
             }
-            _ => Err("the conversation has no final user message to respond to".to_owned()),
+            _ => Err(ConversationError::NoQuestion),
         })
     }
 }
@@ -262,7 +273,8 @@ mod tests {
         for (broken, word) in [(image, "turn 1"), (alone, "no final user message")] {
             let error = Conversation::read(&broken, &ReaderOptions::DEFAULT)
                 .unwrap()
-                .unwrap_err();
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(word), "{error}");
         }
     }

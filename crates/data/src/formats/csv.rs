@@ -18,6 +18,7 @@ use self::{
 };
 use super::{
     cell_repairs::{check_spaces, repair_missing_values},
+    error::MalformedRow,
     file_names::extension,
     headings,
     reading::FileReading,
@@ -147,18 +148,16 @@ fn row(
     record: &ByteRecord,
     number: usize,
     how: &FileReading,
-) -> Result<Row, String> {
+) -> Result<Row, MalformedRow> {
     let is_beyond = record
         .iter()
         .skip(header.len())
         .any(|cell| !cell.trim_ascii().is_empty());
     if is_beyond {
-        return Err(format!(
-            "the row has {} columns, but the header has {}; put double quotes around values that \
-             contain the separator",
-            record.len(),
-            header.len()
-        ));
+        return Err(MalformedRow::TooManyColumns {
+            columns: record.len(),
+            header: header.len(),
+        });
     }
     let mut row = Row::with_capacity(header.len());
     for (name, cell) in header.iter().zip(record) {
@@ -188,6 +187,7 @@ mod tests {
         let rows = rows(input, "p.csv", &how).unwrap();
         rows.map(|row| {
             let (line, row) = row.unwrap().parse();
+            let row = row.map_err(|error| error.to_string());
             (line, row.map(|row| Value::Object(row).to_string()))
         })
         .collect()

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{field_names::IDS, file_names::extension};
+use super::{error::MalformedRow, field_names::IDS, file_names::extension};
 use crate::rows::{RawRow, Row, Rows};
 
 /// Extensions of the files whose rows can hold lists.
@@ -33,7 +33,7 @@ pub(crate) fn rows(rows: Rows, path: &str) -> Rows {
         let items = rows.flat_map(move |row| match row {
             Ok(row) => match row.parse().1.and_then(|row| explode(row, &name)) {
                 Ok(items) => items.into_iter().map(|item| Ok(Ok(item))).collect(),
-                Err(message) => vec![Ok(Err(message))],
+                Err(malformed) => vec![Ok(Err(malformed))],
             },
             Err(error) => vec![Err(error)],
         });
@@ -45,16 +45,15 @@ pub(crate) fn rows(rows: Rows, path: &str) -> Rows {
 
 /// Returns a copy of the row for each item. An object adds its fields to the copy, and any other
 /// item takes the place of the list.
-fn explode(mut row: Row, name: &str) -> Result<Vec<Row>, String> {
+fn explode(mut row: Row, name: &str) -> Result<Vec<Row>, MalformedRow> {
     let items = match row.get_mut(name).map(Value::take) {
         Some(Value::Array(items)) => items,
         Some(Value::Object(item)) => vec![item.into()],
         _ => {
-            let fields: Vec<&str> = row.keys().map(String::as_str).collect();
-            return Err(format!(
-                "the row has no list {name:?}, which the source names after #; it has {}",
-                fields.join(", ")
-            ));
+            return Err(MalformedRow::NoList {
+                name: name.to_owned(),
+                present: row.keys().cloned().collect(),
+            });
         }
     };
     // The items would otherwise all have the id of their parent.
@@ -96,7 +95,7 @@ mod tests {
     #[test]
     fn a_row_without_the_list_is_a_bad_row() {
         let row = crate::object(r#"{"tag": "a"}"#).unwrap();
-        let error = super::explode(row, "turns").unwrap_err();
+        let error = super::explode(row, "turns").unwrap_err().to_string();
         assert!(error.contains("no list \"turns\"") && error.ends_with("it has tag"));
     }
 }

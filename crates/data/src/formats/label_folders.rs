@@ -14,6 +14,7 @@ use std::{
 use tina_config::Repair;
 
 use super::{
+    error::{FolderError, MalformedRow},
     file_names::{extension, is_rows, is_test, is_training, name},
     reading::FileReading,
     text::{checked, utf8_noting},
@@ -37,7 +38,7 @@ pub struct LabelledFile {
 
 /// Lists the texts in the subfolders of `root`. Labels take turns, so that the first rows show all
 /// of them. The list is empty if the folder doesn't have this layout.
-pub(crate) fn files(root: &Path) -> Result<Vec<LabelledFile>, String> {
+pub(crate) fn files(root: &Path) -> Result<Vec<LabelledFile>, FolderError> {
     let (folders, mut skipped): (Vec<PathBuf>, Vec<PathBuf>) =
         entries(root)?.into_iter().partition(|path| path.is_dir());
     skipped.retain(|path| !is_documentation(path));
@@ -76,8 +77,11 @@ pub(crate) fn files(root: &Path) -> Result<Vec<LabelledFile>, String> {
 }
 
 /// Returns the visible entries of a folder, sorted by name.
-pub fn entries(folder: &Path) -> Result<Vec<PathBuf>, String> {
-    let failed = |error: io::Error| format!("{} can't be read: {error}", folder.display());
+pub fn entries(folder: &Path) -> Result<Vec<PathBuf>, FolderError> {
+    let failed = |source| FolderError::Unreadable {
+        folder: folder.to_owned(),
+        source,
+    };
     let mut paths = Vec::new();
     for entry in fs::read_dir(folder).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
@@ -102,7 +106,7 @@ pub fn is_documentation(path: &Path) -> bool {
 }
 
 /// Fails if the subfolders are splits of a dataset rather than labels.
-fn check_splits(folders: &[PathBuf]) -> Result<(), String> {
+fn check_splits(folders: &[PathBuf]) -> Result<(), FolderError> {
     let Some(training) = folders.iter().find(|folder| is_training(folder)) else {
         return Ok(());
     };
@@ -110,12 +114,10 @@ fn check_splits(folders: &[PathBuf]) -> Result<(), String> {
     let inside = entries(training)?;
     let subfolders = inside.iter().filter(|path| path.is_dir()).count();
     if folders.iter().any(|folder| is_test(folder)) || subfolders > 1 {
-        let names: Vec<String> = folders.iter().map(|folder| name(folder)).collect();
-        return Err(format!(
-            "the folder has a subfolder for each split ({}): specify the one to train on, {}",
-            names.join(", "),
-            training.display()
-        ));
+        return Err(FolderError::SplitFolders {
+            splits: folders.iter().map(|folder| name(folder)).collect(),
+            training: training.clone(),
+        });
     }
     Ok(())
 }
@@ -154,7 +156,7 @@ impl LabelledFile {
 pub(crate) fn read_text(
     path: &Path,
     how: &FileReading,
-) -> Result<Result<String, String>, DataError> {
+) -> Result<Result<String, MalformedRow>, DataError> {
     let bytes = decode(path, how);
     let bytes = bytes.map_err(|error| DataError::unreadable(&path.to_string_lossy(), error))?;
     Ok(checked(&bytes).map(|text| {
@@ -257,12 +259,12 @@ mod tests {
         assert_eq!(row(0).unwrap()["text"], "café");
         assert!(how.is_windows.load(Ordering::Relaxed));
         assert_eq!(row(1).unwrap()["text"], "hi");
-        assert!(row(2).unwrap_err().contains("not UTF-8"));
+        assert!(row(2).unwrap_err().to_string().contains("not UTF-8"));
     }
 
     #[test]
     fn other_layouts_are_not_taken_for_labels() {
-        let error = |names: &[&str]| folder::files(write(names).path()).unwrap_err();
+        let error = |names: &[&str]| folder::files(write(names).path()).unwrap_err().to_string();
         for names in [
             &["train/a/1", "train/b/1", "test/a/1", "extra/1"][..],
             &["news-train/1.txt", "news-test/1.txt"],

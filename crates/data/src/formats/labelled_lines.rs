@@ -5,7 +5,10 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::text::{Text, checked};
+use super::{
+    error::MalformedRow,
+    text::{Text, checked},
+};
 use crate::rows::{RawRow, Row, Rows, from_lines, place_name};
 
 const MARK: &str = "__label__";
@@ -70,16 +73,15 @@ pub(crate) fn rows_with_final_labels(input: Text, name: &str) -> Rows {
     })
 }
 
-fn row_with_final_label(line: &[u8]) -> Result<Row, String> {
-    let (text, label) = split_final_label(checked(line)?)
-        .ok_or("the line doesn't end with @ and a label, as the others do")?;
+fn row_with_final_label(line: &[u8]) -> Result<Row, MalformedRow> {
+    let (text, label) = split_final_label(checked(line)?).ok_or(MalformedRow::NoFinalLabel)?;
     Ok(Row::from_iter([
         ("text".to_owned(), text.trim().into()),
         ("label".to_owned(), label.into()),
     ]))
 }
 
-fn row(line: &[u8]) -> Result<Row, String> {
+fn row(line: &[u8]) -> Result<Row, MalformedRow> {
     let mut text = checked(line)?.trim();
     let mut labels = Vec::new();
     while let Some((label, rest)) = text.split_once(' ') {

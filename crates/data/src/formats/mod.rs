@@ -16,6 +16,7 @@ pub(crate) mod cell_repairs;
 pub(crate) mod conll;
 pub(crate) mod conversation;
 pub(crate) mod csv;
+pub(crate) mod error;
 pub(crate) mod explode;
 pub(crate) mod field_names;
 pub(crate) mod file_names;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Number, Value};
 use tina_reply::literal;
 
-use super::text::checked;
+use super::{error::MalformedRow, text::checked};
 use crate::ReaderOptions;
 
 /// One row of a file.
@@ -66,15 +66,15 @@ fn shortest_float(word: &str) -> Option<Number> {
 }
 
 /// Parses a line that contains one JSON object, optionally followed by a comma.
-pub fn object_of_line(line: &[u8]) -> Result<Row, String> {
+pub fn object_of_line(line: &[u8]) -> Result<Row, MalformedRow> {
     object_of_line_as(line, &ReaderOptions::DEFAULT)
 }
 
 /// Like [`object_of_line`], but with the given options.
-pub(crate) fn object_of_line_as(line: &[u8], options: &ReaderOptions) -> Result<Row, String> {
+pub(crate) fn object_of_line_as(line: &[u8], options: &ReaderOptions) -> Result<Row, MalformedRow> {
     let text = checked(line)?.trim_start_matches('\u{feff}').trim();
     object_as(text.strip_suffix(',').unwrap_or(text), options)
-        .map_err(|error| format!("not a JSON object ({error}); write one object a line, or give a table the extension .csv or .tsv"))
+        .map_err(|error| MalformedRow::NotJson(error.into()))
 }
 
 /// Parses a cell that contains a JSON or Python list or object. Returns `None` for any other text.

@@ -9,6 +9,7 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
+    error::{FolderError, MalformedRow},
     file_names::{extension, is_test, is_training, name},
     label_folders::{entries, read_text},
     reading::FileReading,
@@ -42,7 +43,7 @@ pub struct PairedFiles {
 
 /// Lists the examples of a folder. The list is empty if the folder doesn't have this layout. An
 /// example may lack some of its files, which makes it a bad row if they are needed.
-pub(crate) fn files(root: &Path) -> Result<Vec<PairedFiles>, String> {
+pub(crate) fn files(root: &Path) -> Result<Vec<PairedFiles>, FolderError> {
     let (folders, files): (Vec<PathBuf>, Vec<PathBuf>) =
         entries(root)?.into_iter().partition(|path| path.is_dir());
     let mut columns = sharing_names(by_extension(files));
@@ -93,7 +94,7 @@ fn by_extension(files: Vec<PathBuf>) -> Columns {
     columns
 }
 
-fn by_folder(folders: &[PathBuf]) -> Result<Columns, String> {
+fn by_folder(folders: &[PathBuf]) -> Result<Columns, FolderError> {
     let mut columns = Columns::new();
     for folder in folders {
         let mut level = entries(folder)?;
@@ -142,8 +143,12 @@ impl PairedFiles {
         for (column, path) in &self.files {
             let text = match read_text(path, how)? {
                 Ok(text) => text,
-                Err(message) => {
-                    let bad = RawRow::ready(1, Err(format!("{}: {message}", name(path))));
+                Err(error) => {
+                    let error = MalformedRow::InFile {
+                        name: name(path),
+                        source: Box::new(error),
+                    };
+                    let bad = RawRow::ready(1, Err(error));
                     return Ok(Box::new(std::iter::once(Ok(bad))));
                 }
             };

@@ -15,6 +15,7 @@ use tina_config::Repair;
 
 use super::{
     cell_repairs::check_spaces,
+    error::FolderError,
     file_names::{extension, is_test, is_training, name},
     label_folders::is_documentation,
     reading::FileReading,
@@ -84,7 +85,7 @@ fn stem(path: &Path) -> Option<PathBuf> {
 }
 
 /// Groups the files that differ only in their extension. The list is empty if there are none.
-pub(crate) fn files(paths: &[PathBuf]) -> Result<Vec<Vec<PathBuf>>, String> {
+pub(crate) fn files(paths: &[PathBuf]) -> Result<Vec<Vec<PathBuf>>, FolderError> {
     let mut groups = BTreeMap::<PathBuf, Vec<PathBuf>>::new();
     for path in paths {
         if let Some(stem) = stem(path) {
@@ -108,14 +109,10 @@ pub(crate) fn files(paths: &[PathBuf]) -> Result<Vec<Vec<PathBuf>>, String> {
             .keys()
             .find(|stem| is_training(stem))
             .or(stems.next());
-        let names: Vec<String> = groups.keys().map(|stem| name(stem)).collect();
-        return Err(format!(
-            "there are line-aligned files for several splits ({}): specify those to train on, e.g. '{}.*'",
-            names.join(", "),
-            likely
-                .map(|stem| stem.display().to_string())
-                .unwrap_or_default()
-        ));
+        return Err(FolderError::LineAlignedSplits {
+            splits: groups.keys().map(|stem| name(stem)).collect(),
+            training: likely.cloned().unwrap_or_default(),
+        });
     }
     let ordered = groups.into_values().map(|mut files| {
         files.sort_by_key(|path| (!INPUTS.contains(&&*side(path)), side(path)));

@@ -22,6 +22,14 @@ use crate::{
     rows::{RawRow, Row, Rows},
 };
 
+#[derive(Debug, thiserror::Error)]
+enum UnreadableParquet {
+    #[error("not a Parquet file that can be read: {0}")]
+    Rejected(#[source] parquet::errors::ParquetError),
+    #[error("not a Parquet file that can be read: the file is corrupt")]
+    Panicked,
+}
+
 /// Reads the columns in `wanted`, or all columns if it is empty. Rows are numbered from 1. `name`
 /// is used in error messages.
 pub(crate) fn rows(
@@ -32,11 +40,7 @@ pub(crate) fn rows(
 ) -> Result<Rows, DataError> {
     let file = File::open(path).map_err(|error| DataError::unreadable(name, error))?;
     let name = name.to_owned();
-    let failed = move |message: String| {
-        DataError::Other(format!(
-            "{name}: not a Parquet file that can be read: {message}"
-        ))
-    };
+    let failed = move |error: UnreadableParquet| DataError::invalid(&name, error);
     let open = || {
         let reader = SerializedFileReader::new(file)?;
         let schema = reader.metadata().file_metadata().schema();
@@ -96,10 +100,10 @@ fn class_names(
 }
 
 /// Converts panics to errors, because the `parquet` crate panics on some corrupt files.
-fn guarded<T>(work: impl FnOnce() -> parquet::errors::Result<T>) -> Result<T, String> {
+fn guarded<T>(work: impl FnOnce() -> parquet::errors::Result<T>) -> Result<T, UnreadableParquet> {
     catch_unwind(AssertUnwindSafe(work))
-        .map_err(|_| "the file is corrupt".to_owned())?
-        .map_err(|error| error.to_string())
+        .map_err(|_| UnreadableParquet::Panicked)?
+        .map_err(UnreadableParquet::Rejected)
 }
 
 /// Returns the schema restricted to the columns in `wanted`, or `None` to read all columns. All are

@@ -9,6 +9,7 @@ use tina_config::Repair;
 use super::{
     backslashes::{escape_backslashes, looks_like_latex},
     conversation::last_answer,
+    error::MalformedRow,
     object::{cell, exact, object_of_line_as},
     reading::FileReading,
     text::{Text, checked, is_blank},
@@ -30,7 +31,7 @@ pub struct RawRow {
 #[derive(Clone, Debug)]
 enum Content {
     Json(Vec<u8>, &'static ReaderOptions),
-    Ready(Result<Row, String>),
+    Ready(Result<Row, MalformedRow>),
 }
 
 impl RawRow {
@@ -51,14 +52,14 @@ impl RawRow {
         Self { number, content }
     }
 
-    pub(crate) fn ready(number: usize, row: Result<Row, String>) -> Self {
+    pub(crate) fn ready(number: usize, row: Result<Row, MalformedRow>) -> Self {
         let content = Content::Ready(row);
         Self { number, content }
     }
 
     /// Returns the row's number and the parsed row or an error. The number counts from 1, and is
     /// the line number or the position in a Parquet file or JSON list.
-    pub fn parse(self) -> (usize, Result<Row, String>) {
+    pub fn parse(self) -> (usize, Result<Row, MalformedRow>) {
         let row = match self.content {
             Content::Ready(row) => row,
             Content::Json(text, options) if !options.lenient_json => {
@@ -71,7 +72,7 @@ impl RawRow {
     }
 }
 
-fn parse_as_written(text: &[u8], options: &ReaderOptions) -> Result<Row, String> {
+fn parse_as_written(text: &[u8], options: &ReaderOptions) -> Result<Row, MalformedRow> {
     list_of_line(text).map_or_else(|| object_of_line_as(text, options), Ok)
 }
 
@@ -221,14 +222,26 @@ fn is_grid(rows: &[Value]) -> bool {
 
 /// Returns the positive labels of an object in spaCy's format: `{"spam": 1.0, "ham": 0.0}`.
 fn labelled(labels: &Row) -> Option<Vec<String>> {
-    let is = |value: &Value| {
-        let number = value.as_f64().or(value.as_bool().map(f64::from))?;
-        [0.0, 1.0].contains(&number).then_some(number > 0.0)
-    };
-    let labels = labels.iter().map(|(name, value)| Some((name, is(value)?)));
-    let labels: Vec<(&String, bool)> = labels.collect::<Option<_>>()?;
-    let correct = labels.iter().filter(|(_, is)| *is);
-    (labels.len() > 1).then(|| correct.map(|(name, _)| (*name).clone()).collect())
+    if labels.len() < 2 {
+        return None;
+    }
+
+    let mut positive = Vec::new();
+    for (name, value) in labels {
+        if parse_binary_flag(value)? {
+            positive.push(name.clone());
+        }
+    }
+    Some(positive)
+}
+
+/// Returns `None` unless the value is a boolean, 0 or 1.
+fn parse_binary_flag(value: &Value) -> Option<bool> {
+    match value.as_f64() {
+        Some(0.0) => Some(false),
+        Some(1.0) => Some(true),
+        _ => value.as_bool(),
+    }
 }
 
 /// Converts a number or a numeric string to a float.

@@ -3,7 +3,10 @@
 
 use std::io::BufRead as _;
 
-use super::text::{Text, checked};
+use super::{
+    error::MalformedRow,
+    text::{Text, checked},
+};
 use crate::{
     DataError,
     looks::mostly,
@@ -41,7 +44,7 @@ pub(crate) fn rows(input: Text, name: &str, separator: &'static str) -> Rows {
     }))
 }
 
-fn row(line: &[u8], separator: &str) -> Result<Row, String> {
+fn row(line: &[u8], separator: &str) -> Result<Row, MalformedRow> {
     let cells = checked(line)?.split(separator).enumerate();
     Ok(cells
         .map(|(place, cell)| (place_name(place), cell.trim().into()))

@@ -2,6 +2,8 @@
 
 use std::io::{BufRead as _, BufReader, Cursor, Error, ErrorKind, Read, Result};
 
+use super::error::MalformedRow;
+
 /// Size of the read buffer in bytes.
 const BUFFER: usize = 1 << 20;
 
@@ -148,12 +150,10 @@ fn is_windows(block: &[u8]) -> bool {
 }
 
 /// Validates a line or cell as UTF-8. The error names the first invalid byte.
-pub(crate) fn checked(bytes: &[u8]) -> std::result::Result<&str, String> {
+pub(crate) fn checked(bytes: &[u8]) -> std::result::Result<&str, MalformedRow> {
     std::str::from_utf8(bytes).map_err(|error| {
         let byte = bytes.get(error.valid_up_to()).copied().unwrap_or_default();
-        format!(
-            "not UTF-8 text (byte {byte:#04x}): save the file as UTF-8, which Excel calls \"CSV UTF-8\""
-        )
+        MalformedRow::NotUtf8 { byte }
     })
 }
 
@@ -230,7 +230,7 @@ mod tests {
         }
         let broken = read(b"\xff\xfe\x00\xd8a\0").unwrap_err().to_string();
         assert!(broken.contains("UTF-16"), "{broken}");
-        let error = checked(b"caf\xe9").unwrap_err();
+        let error = checked(b"caf\xe9").unwrap_err().to_string();
         assert!(
             error.contains("0xe9") && error.contains("CSV UTF-8"),
             "{error}"

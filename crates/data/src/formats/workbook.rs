@@ -1,6 +1,7 @@
 //! Reads one sheet of an Excel or OpenDocument workbook. Cells become the strings that a CSV export
 //! of the sheet would hold. `sheet` collects the cells, and `header` finds the column names.
 
+mod error;
 mod header;
 mod sheet;
 
@@ -12,13 +13,13 @@ use std::{
 };
 
 use calamine::{
-    Data, Error, ExcelDateTime, OdsError, Reader as _, SheetType, SheetVisible, Sheets, XlsError,
-    XlsxError, open_workbook_from_rs,
+    Data, Error, ExcelDateTime, Reader as _, SheetType, SheetVisible, Sheets, open_workbook_from_rs,
 };
 use serde_json::Value;
 use tina_config::Repair;
 
 use self::{
+    error::WorkbookError,
     header::Header,
     sheet::{Sheet, SheetRow},
 };
@@ -57,8 +58,8 @@ pub(crate) fn rows(path: &Path, name: &str, how: &FileReading) -> Result<Rows, D
     };
     // The `calamine` crate panics on some corrupt files.
     let mut sheet = catch_unwind(AssertUnwindSafe(read))
-        .unwrap_or_else(|_| Err(damaged("the file is corrupt")))
-        .map_err(|message| DataError::source(name, message))?;
+        .unwrap_or(Err(WorkbookError::Panicked))
+        .map_err(|error| DataError::invalid(name, error))?;
     if let Some(warning) = sheet.formula_warning() {
         how.warn(warning);
     }
@@ -66,7 +67,7 @@ pub(crate) fn rows(path: &Path, name: &str, how: &FileReading) -> Result<Rows, D
         sheet.fill_merged_cells();
     }
     let table = sheet.into_rows();
-    let table = table.map_err(|message| DataError::source(name, message))?;
+    let table = table.map_err(|error| DataError::invalid(name, error))?;
     let header = Header::detect(&table)?;
     if let Some(warning) = header.warning(&table) {
         how.warn(format!("{name}: {warning}"));
@@ -99,7 +100,7 @@ fn data_row(row: SheetRow, names: &[String], how: &FileReading) -> RawRow {
     RawRow::ready(row.number, Ok(fields))
 }
 
-fn open(bytes: Vec<u8>, file: &str) -> Result<Workbook, String> {
+fn open(bytes: Vec<u8>, file: &str) -> Result<Workbook, WorkbookError> {
     // Some programs export the newer format, which is a ZIP archive, under the older extension.
     let is_zip = bytes.starts_with(b"PK");
     let input = Cursor::new(bytes);
@@ -114,35 +115,18 @@ fn open(bytes: Vec<u8>, file: &str) -> Result<Workbook, String> {
             .map(Sheets::Xlsx)
             .map_err(Error::Xlsx),
     };
-    workbook.map_err(explain)
+    workbook.map_err(WorkbookError::from)
 }
 
-fn explain(error: Error) -> String {
-    match error {
-        Error::Xlsx(XlsxError::Password)
-        | Error::Xls(XlsError::Password)
-        | Error::Ods(OdsError::Password) => {
-            "the workbook is password-protected; save a copy without a password".to_owned()
-        }
-        other => damaged(&other.to_string()),
-    }
-}
-
-fn damaged(reason: &str) -> String {
-    format!(
-        "not a workbook that can be read ({reason}); open it in a spreadsheet program and save it \
-         again, as .xlsx or as CSV (UTF-8)"
-    )
-}
-
-fn named_sheet(workbook: &mut Workbook, name: &str) -> Result<Sheet, String> {
+fn named_sheet(workbook: &mut Workbook, name: &str) -> Result<Sheet, WorkbookError> {
     let names = workbook.sheet_names();
     if !names.iter().any(|other| other == name) {
-        return Err(format!(
-            "there is no sheet {name:?}; after the #, write one of {names:?}"
-        ));
+        return Err(WorkbookError::NoSuchSheet {
+            name: name.to_owned(),
+            present: names,
+        });
     }
-    Sheet::read(workbook, name).map_err(explain)
+    Sheet::read(workbook, name).map_err(WorkbookError::from)
 }
 
 /// Returns the names of the worksheets. Hidden ones come last, because they usually hold lookup
@@ -172,7 +156,11 @@ pub fn visible_sheets(source: &str) -> Vec<String> {
 }
 
 /// Reads the first sheet with data, and warns if there are others.
-fn first_sheet(workbook: &mut Workbook, file: &str, how: &FileReading) -> Result<Sheet, String> {
+fn first_sheet(
+    workbook: &mut Workbook,
+    file: &str,
+    how: &FileReading,
+) -> Result<Sheet, WorkbookError> {
     let mut names = worksheets(workbook).into_iter();
     while let Some(name) = names.next() {
         let sheet = named_sheet(workbook, &name)?;
@@ -191,7 +179,7 @@ fn first_sheet(workbook: &mut Workbook, file: &str, how: &FileReading) -> Result
         }
         return Ok(sheet);
     }
-    Err("all sheets of the workbook are empty; check that it was saved".to_owned())
+    Err(WorkbookError::Empty)
 }
 
 fn text(cell: &Data) -> String {

@@ -33,6 +33,19 @@ struct Conversion<'a> {
     repairs: Repairs,
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum XmlError {
+    #[error(
+        "the elements are nested more than {MAX_DEPTH} deep; close each one, or convert the file to \
+         JSON lines"
+    )]
+    TooDeep,
+    #[error("not well-formed XML: {0}")]
+    Syntax(#[from] roxmltree::Error),
+    #[error("the XML declares the unknown encoding {0:?}; save the file as UTF-8")]
+    UnknownEncoding(String),
+}
+
 /// Reads the whole document. Rows are numbered from 1.
 pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     let mut text = String::new();
@@ -41,25 +54,22 @@ pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
     if how.options.xml_encodings_and_breaks {
         text = with_line_breaks(&text);
     }
-    let rows = parse(&text, how.repairs).map_err(|message| DataError::source(name, message))?;
+    let rows = parse(&text, how.repairs).map_err(|error| DataError::invalid(name, error))?;
     let numbered = (1..).zip(rows);
     Ok(Box::new(
         numbered.map(|(number, row)| Ok(RawRow::ready(number, Ok(row)))),
     ))
 }
 
-fn parse(text: &str, repairs: Repairs) -> Result<Vec<Row>, String> {
+fn parse(text: &str, repairs: Repairs) -> Result<Vec<Row>, XmlError> {
     if depth(text) > MAX_DEPTH {
-        return Err(format!(
-            "the elements are nested more than {MAX_DEPTH} deep; close each one, or convert the file to JSON lines"
-        ));
+        return Err(XmlError::TooDeep);
     }
     let options = ParsingOptions {
         allow_dtd: true,
         ..ParsingOptions::default()
     };
-    let document = Document::parse_with_options(text.trim_start(), options)
-        .map_err(|error| format!("not well-formed XML: {error}"))?;
+    let document = Document::parse_with_options(text.trim_start(), options)?;
     let mut lists = HashSet::new();
     for parent in document.descendants() {
         let mut seen = HashSet::new();
@@ -77,17 +87,15 @@ fn parse(text: &str, repairs: Repairs) -> Result<Vec<Row>, String> {
 }
 
 /// Returns the encoding that the start of an XML document declares, unless that is UTF-8 or can be
-/// told from a byte-order mark. The error names an encoding that isn't known.
-pub(crate) fn declared_encoding(start: &[u8]) -> Result<Option<&'static Encoding>, String> {
+/// told from a byte-order mark.
+pub(crate) fn declared_encoding(start: &[u8]) -> Result<Option<&'static Encoding>, XmlError> {
     let Some(label) = encoding_label(start) else {
         return Ok(None);
     };
     match Encoding::for_label_no_replacement(label.as_bytes()) {
         Some(known) if known.output_encoding() == UTF_8 => Ok(None),
         Some(known) => Ok(Some(known)),
-        None => Err(format!(
-            "the XML declares the unknown encoding {label:?}; save the file as UTF-8"
-        )),
+        None => Err(XmlError::UnknownEncoding(label.to_owned())),
     }
 }
 
@@ -220,7 +228,7 @@ fn fill_absent_lists(rows: &mut [Row]) {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Vec<Row>, String> {
+    fn parse(text: &str) -> Result<Vec<Row>, XmlError> {
         super::parse(text, Repairs::NONE)
     }
 
@@ -305,9 +313,9 @@ mod tests {
 
     #[test]
     fn errors_name_the_place_or_the_limit() {
-        let error = parse("<a>\n<b></a>").unwrap_err();
+        let error = parse("<a>\n<b></a>").unwrap_err().to_string();
         assert!(error.contains("at 2:"), "{error}");
-        let error = parse(&"<a>".repeat(100_000)).unwrap_err();
+        let error = parse(&"<a>".repeat(100_000)).unwrap_err().to_string();
         assert!(error.contains("more than 64 deep"), "{error}");
     }
 }

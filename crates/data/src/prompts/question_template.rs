@@ -4,18 +4,29 @@ use std::collections::BTreeSet;
 
 use tina_config::RunConfig;
 
-use crate::{PromptTemplate, sources::spec::or};
+use crate::{PromptTemplate, TemplateError, sources::spec::or};
 
 /// A run's prompt template with a single placeholder for the user's input, such as `Solve:
 /// {question}`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QuestionTemplate(PromptTemplate);
 
+/// Why a run's prompt can't be rebuilt from a user's input. The messages speak of the run as "it".
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QuestionTemplateError {
+    #[error(transparent)]
+    Invalid(#[from] TemplateError),
+    #[error("its sources have different prompt templates")]
+    SeveralTemplates,
+    #[error("its prompt template also needs {}", .0.join(", "))]
+    OtherPlaceholders(Vec<String>),
+}
+
 impl QuestionTemplate {
     /// Returns the config's prompt template. Fails if the training prompt can't be rebuilt from a
     /// single user input, because the template also needs other dataset fields (such as
     /// `{passage}`) or the sources have different templates.
-    pub fn from_config(config: &RunConfig) -> Result<Self, String> {
+    pub fn from_config(config: &RunConfig) -> Result<Self, QuestionTemplateError> {
         if config.has_environment() {
             return Ok(Self(PromptTemplate::field("question")));
         }
@@ -30,7 +41,7 @@ impl QuestionTemplate {
         let all: BTreeSet<_> = sources.chain(data.source.iter().map(|_| own)).collect();
         let texts: BTreeSet<_> = all.iter().map(|(template, _)| template).collect();
         if texts.len() > 1 {
-            return Err("its sources have different prompt templates".to_owned());
+            return Err(QuestionTemplateError::SeveralTemplates);
         }
         let (text, question_field) = all.into_iter().next().unwrap_or(own);
         let template = PromptTemplate::parse(text)?;
@@ -41,10 +52,7 @@ impl QuestionTemplate {
         // A template with a single placeholder is always usable: the user's input fills that
         // placeholder, whatever its name.
         if fields.len() > 1 && !others.is_empty() {
-            return Err(format!(
-                "its prompt template also needs {}",
-                others.join(", ")
-            ));
+            return Err(QuestionTemplateError::OtherPlaceholders(others));
         }
         Ok(Self(template))
     }
@@ -100,7 +108,7 @@ mod tests {
 
     use super::*;
 
-    fn template(data: &str) -> Result<QuestionTemplate, String> {
+    fn template(data: &str) -> Result<QuestionTemplate, QuestionTemplateError> {
         let text = format!(
             "[run]\nname = \"a\"\n[model]\nsource = \"b.gguf\"\n[data]\n{data}\n[[reward]]\nkind = \"numeric\""
         );
@@ -145,7 +153,7 @@ mod tests {
             "source = \"a.csv\"\nquestion_field = \"q\"\nprompt_template = \"{passage} {q}\"",
         );
         assert_eq!(
-            needs.unwrap_err(),
+            needs.unwrap_err().to_string(),
             "its prompt template also needs {passage}"
         );
         let two = |second: &str| {
@@ -155,6 +163,6 @@ mod tests {
             ))
         };
         assert_eq!(two("Say").unwrap().apply("1"), "Say 1");
-        assert!(two("Do").unwrap_err().contains("different"));
+        assert!(two("Do").unwrap_err().to_string().contains("different"));
     }
 }

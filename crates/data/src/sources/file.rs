@@ -13,6 +13,7 @@ use encoding_rs::Encoding;
 use flate2::read::MultiGzDecoder;
 use tina_http_client::hub::DatasetFile;
 
+use super::error::SourceNameError;
 use crate::{
     DataError, LabelledFile, PairedFiles,
     conversion::nested,
@@ -142,7 +143,7 @@ impl SourceFile {
         }
         let path = self.path()?;
         let format = DatasetFormat::from_extension(&name)
-            .map_err(|message| DataError::source(&name, message))?;
+            .map_err(|error| DataError::invalid(&name, error))?;
         match (format, explode::split_name(&name)) {
             (DatasetFormat::Parquet, _) => parquet::rows(&path, &name, wanted, how),
             (DatasetFormat::Workbook, _) => workbook::rows(&path, &name, how),
@@ -188,7 +189,7 @@ fn open_text(path: &Path, name: &str, how: &FileReading) -> std::io::Result<Text
 /// old encoding.
 fn decode_as_declared(
     mut input: impl Read,
-    declared: Result<Option<&'static Encoding>, String>,
+    declared: Result<Option<&'static Encoding>, xml::XmlError>,
 ) -> std::io::Result<Text> {
     let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;
@@ -273,7 +274,7 @@ pub(super) fn without_gzip(name: &str) -> &str {
 impl DatasetFormat {
     /// Chooses the format by file extension. Unknown extensions give `Json`, and the content is
     /// then checked for other text formats.
-    pub(super) fn from_extension(name: &str) -> Result<Self, String> {
+    pub(super) fn from_extension(name: &str) -> Result<Self, SourceNameError> {
         let extension = extension(Path::new(without_gzip(without_selection(name))));
         match extension.as_str() {
             "parquet" => Ok(Self::Parquet),
@@ -281,12 +282,10 @@ impl DatasetFormat {
             other if WORKBOOK_EXTENSIONS.contains(&other) => Ok(Self::Workbook),
             other if conll::EXTENSIONS.contains(&other) => Ok(Self::Conll),
             "xml" => Ok(Self::Xml),
-            "xlsb" | "numbers" => Err(format!(
-                ".{extension} files are not supported: save the table as .xlsx or as CSV (UTF-8)"
-            )),
-            "arrow" | "feather" | "gz" | "zst" | "bz2" | "xz" | "zip" => Err(format!(
-                ".{extension} files are not supported: use JSON lines (.jsonl), .json, .csv, .tsv or .parquet"
-            )),
+            "xlsb" | "numbers" => Err(SourceNameError::UnsupportedWorkbook { extension }),
+            "arrow" | "feather" | "gz" | "zst" | "bz2" | "xz" | "zip" => {
+                Err(SourceNameError::UnsupportedFormat { extension })
+            }
             _ => Ok(Self::Json),
         }
     }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::{
     SourceFile,
     formats::{
+        error::FolderError,
         file_names::{FORMAT_GROUPS, extension, is_test},
         label_folders, paired, parallel,
     },
@@ -15,7 +16,7 @@ pub use crate::formats::file_names::{is_rows, name};
 
 /// Returns the files that a path refers to, sorted by name. A path that is neither a directory nor
 /// a pattern is returned unchanged, even if it doesn't exist.
-pub fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
+pub fn files(path: &Path) -> Result<Vec<SourceFile>, FolderError> {
     let text = path.to_string_lossy();
     let saved = [
         (&["dataset_dict.json"][..], "[\"train\"]"),
@@ -23,10 +24,10 @@ pub fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
     ];
     for (marks, split) in saved {
         if marks.iter().all(|mark| path.join(mark).exists()) {
-            return Err(format!(
-                "datasets written by `save_to_disk` aren't supported. Convert it in Python: \
-                 datasets.load_from_disk(\"{text}\"){split}.to_parquet(\"train.parquet\")"
-            ));
+            return Err(FolderError::SavedToDisk {
+                folder: path.to_owned(),
+                split,
+            });
         }
     }
     let pattern = match path {
@@ -36,7 +37,7 @@ pub fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
         }
         _ => text.into_owned(),
     };
-    let found = glob::glob(&pattern).map_err(|error| format!("invalid glob pattern: {error}"))?;
+    let found = glob::glob(&pattern)?;
     let all: Vec<PathBuf> = found.filter_map(Result::ok).collect();
     let files = dataset_files(&all);
     if files.is_empty() {
@@ -54,28 +55,18 @@ pub fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
                 return Ok(texts.into_iter().map(SourceFile::Labelled).collect());
             }
         }
-        let known = FORMAT_GROUPS.concat().join(", .");
-        let folders: Vec<String> = all
-            .iter()
-            .filter(|path| path.is_dir())
-            .map(|path| name(path))
-            .collect();
-        let more = if folders.is_empty() {
-            String::new()
-        } else {
-            format!("; its subfolders are {}", folders.join(", "))
-        };
-        return Err(format!("no dataset files (.{known}) were found{more}"));
+        let subfolders = all.iter().filter(|path| path.is_dir());
+        return Err(FolderError::NoFiles {
+            subfolders: subfolders.map(|path| name(path)).collect(),
+        });
     }
     let (tests, others): (Vec<&PathBuf>, Vec<&PathBuf>) =
         files.iter().partition(|path| is_test(path));
     if let (true, Some(test), Some(other)) = (path.is_dir(), tests.first(), others.first()) {
-        return Err(format!(
-            "the folder has both training and test files ({}, {}): specify the files to train on, e.g. {}",
-            name(other),
-            name(test),
-            other.display()
-        ));
+        return Err(FolderError::SplitFiles {
+            training: other.to_path_buf(),
+            test: test.to_path_buf(),
+        });
     }
     Ok(files.into_iter().map(SourceFile::Local).collect())
 }
@@ -104,7 +95,7 @@ mod tests {
         write("state.json");
         assert!(files(folder.path()).is_ok(), "a quiz about states");
         write("dataset_info.json");
-        let error = files(folder.path()).unwrap_err();
+        let error = files(folder.path()).unwrap_err().to_string();
         assert!(
             error.contains("load_from_disk") && error.contains(").to_parquet"),
             "{error}"
@@ -143,17 +134,17 @@ mod tests {
                 SourceFile::Local(path) => name(path),
                 _ => String::new(),
             });
-            Ok::<_, String>(names.collect::<Vec<String>>())
+            Ok::<_, FolderError>(names.collect::<Vec<String>>())
         };
         assert_eq!(found("").unwrap(), ["a.jsonl", "b.CSV", "c[1].json"]);
         assert_eq!(found("*.json*").unwrap(), ["a.jsonl", "c[1].json"]);
         assert_eq!(found("**/*.jsonl").unwrap(), ["a.jsonl", "d.jsonl"]);
         assert_eq!(found("c[1].json").unwrap(), ["c[1].json"]);
         assert_eq!(found("none.jsonl").unwrap(), ["none.jsonl"]);
-        let error = found("*.parquet").unwrap_err();
+        let error = found("*.parquet").unwrap_err().to_string();
         assert!(error.contains(".jsonl"), "{error}");
         std::fs::write(folder.path().join("a-test.jsonl"), "").unwrap();
-        let error = found("").unwrap_err();
+        let error = found("").unwrap_err().to_string();
         assert!(
             error.contains("a-test.jsonl") && error.contains("to train on"),
             "{error}"

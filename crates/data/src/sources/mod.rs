@@ -8,6 +8,7 @@
 //! - `report` counts used and skipped rows, and `warnings` reports likely mistakes.
 
 pub(crate) mod arithmetic;
+mod error;
 pub(crate) mod file;
 pub mod folder;
 pub(crate) mod progress;

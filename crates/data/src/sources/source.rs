@@ -6,6 +6,7 @@ use tina_config::scheme;
 
 use super::{
     arithmetic,
+    error::SourceNameError,
     file::{DatasetFormat, SourceFile, whole_file, without_gzip, without_selection},
     shards::{MAX_FILES, OpenRange},
 };
@@ -37,16 +38,12 @@ impl FromStr for Source {
                 task: task.to_owned(),
             });
         }
-        let bad = |message: String| DataError::source(text, message);
+        let bad = |error: SourceNameError| DataError::invalid(text, error);
         if text.is_empty() {
-            return Err(bad("must not be empty".to_owned()));
+            return Err(bad(SourceNameError::Empty));
         }
         if scheme(text).is_some_and(|scheme| scheme != "hf") {
-            return Err(bad(
-                "the part before the colon is neither arithmetic nor hf; write arithmetic:TASK, \
-                 hf:ORG/NAME[@REV]:PATH, or a file's path"
-                    .to_owned(),
-            ));
+            return Err(bad(SourceNameError::UnknownScheme));
         }
         let file = |name: String| {
             DatasetFormat::from_extension(&name).map_err(&bad)?;
@@ -110,7 +107,7 @@ impl Source {
         }
         let found = named.iter().map(|file| match file {
             SourceFile::Local(path) => {
-                folder::files(path).map_err(|message| DataError::source(text, message))
+                folder::files(path).map_err(|error| DataError::invalid(text, error))
             }
             _ => Ok(vec![file.clone()]),
         });
@@ -121,7 +118,7 @@ impl Source {
 
 /// Expands `part-{08..10}.jsonl` to `part-08.jsonl`, `part-09.jsonl` and `part-10.jsonl`. A name
 /// without a range is returned unchanged, and a range without an end gives its first name.
-fn expand(text: &str) -> Result<Vec<String>, String> {
+fn expand(text: &str) -> Result<Vec<String>, SourceNameError> {
     if let Some(range) = OpenRange::find(text) {
         return Ok(vec![range.name(0)]);
     }
@@ -139,12 +136,16 @@ fn expand(text: &str) -> Result<Vec<String>, String> {
     let number = |part: &str| part.parse::<usize>().unwrap_or(usize::MAX);
     let (from, to) = (number(first), number(last));
     if from > to {
-        return Err(format!("the range {{{first}..{last}}} is empty"));
+        return Err(SourceNameError::EmptyRange {
+            first: first.to_owned(),
+            last: last.to_owned(),
+        });
     }
     if to - from >= MAX_FILES {
-        return Err(format!(
-            "the range {{{first}..{last}}} has more than {MAX_FILES} files"
-        ));
+        return Err(SourceNameError::LongRange {
+            first: first.to_owned(),
+            last: last.to_owned(),
+        });
     }
     let width = first.len();
     let (before, after) = (&text[..open], &text[close + 1..]);

@@ -147,9 +147,9 @@ impl SourceSpec {
                 needs_answer: needs_answers(config) || !options.optional_answers,
                 rewards: rewards.map(RowReward::new).collect(),
                 template: PromptTemplate::parse(template)
-                    .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,
+                    .map_err(|error| DataError::invalid("data.prompt_template", error))?,
                 answer_template: PromptTemplate::parse(answer_template)
-                    .map_err(|error| DataError::Other(format!("data.answer_template: {error}")))?,
+                    .map_err(|error| DataError::invalid("data.answer_template", error))?,
                 filter: filter
                     .map(|text| Filter::parse(text))
                     .collect::<Result<_, _>>()?,

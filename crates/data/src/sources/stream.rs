@@ -13,7 +13,8 @@ use super::{
     warnings::{self, LabelCounts},
 };
 use crate::{
-    BadRow, DataError, Example, Fields, Parts, RowFormat, Source, SourceFile, SourceReport,
+    BadRow, DataError, Example, ExampleError, Fields, Parts, RowFormat, Source, SourceFile,
+    SourceReport,
     conversion::{
         choices::{is_letter, shows_choices},
         example::read_example,
@@ -330,7 +331,7 @@ impl RowReader<'_> {
 
     fn outcome(&self, file: &str, prefix: Option<&str>, row: RawRow) -> RowOutcome {
         let (line, row) = row.parse();
-        let made = row.and_then(|row| {
+        let made = row.map_err(ExampleError::from).and_then(|row| {
             let keeps = self.keeps(&row);
             keeps
                 .then(|| read_example(&row, prefix, line, self.format))
@@ -342,10 +343,10 @@ impl RowReader<'_> {
             }
             Ok(Some(_)) => RowOutcome::UnfitAnswer,
             Ok(None) => RowOutcome::Filtered,
-            Err(message) => RowOutcome::Bad(BadRow {
+            Err(error) => RowOutcome::Bad(BadRow {
                 file: file.to_owned(),
                 line,
-                message,
+                message: error.to_string(),
                 rows: 1,
             }),
         }

@@ -1,7 +1,7 @@
 //! Why a suite can't be found or read.
 
 use super::{HELD_OUT, suite::SUITES};
-use crate::DataError;
+use crate::{DataError, ExampleError, TemplateError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum SuiteError {
@@ -31,8 +31,8 @@ pub enum SuiteError {
     #[error("the dataset {dataset} has no examples")]
     EmptyDataset { dataset: String },
     /// A template of `[data]` can't be parsed.
-    #[error("{reason}")]
-    Template { reason: String },
+    #[error(transparent)]
+    Template(TemplateError),
     #[error("{file}:{line}: {source}")]
     Row {
         file: String,
@@ -64,12 +64,6 @@ pub enum RowError {
         usual: &'static [&'static str],
     },
     /// The dataset reader has rejected the row.
-    #[error("{reason}")]
-    Invalid { reason: String },
-}
-
-impl RowError {
-    pub(super) fn invalid(reason: String) -> Self {
-        Self::Invalid { reason }
-    }
+    #[error(transparent)]
+    Invalid(#[from] ExampleError),
 }

@@ -122,7 +122,7 @@ fn config_for_reading(suite: &Suite, config: &RunConfig) -> RunConfig {
 
 fn parse_template(template: &str, suite: &Suite) -> Result<PromptTemplate, DataError> {
     PromptTemplate::parse(template)
-        .map_err(|reason| SuiteError::Template { reason }.in_suite(&suite.name))
+        .map_err(|error| SuiteError::Template(error).in_suite(&suite.name))
 }
 
 /// Programs and LLM judges can score a row that has no reference answer, as they do in training.
@@ -213,7 +213,7 @@ impl<'a> SuiteReader<'a> {
             for row in file.rows_as(&[], how)?.take(limit - examples.len()) {
                 let (line, row) = row?.parse();
                 let example = row
-                    .map_err(RowError::invalid)
+                    .map_err(|error| RowError::Invalid(error.into()))
                     .and_then(|row| self.example(row, line));
                 examples.push(example.map_err(|source| {
                     let file = file.to_string();
@@ -267,7 +267,7 @@ impl<'a> SuiteReader<'a> {
 
     fn example(&self, mut row: Row, line: usize) -> Result<Example, RowError> {
         if self.has_calls {
-            return read_example(&row, None, line, &self.format).map_err(RowError::invalid);
+            return read_example(&row, None, line, &self.format).map_err(RowError::Invalid);
         }
 
         let [question, answer] = field_names(&row, self.config, self.suite, &self.fields)?;
@@ -285,7 +285,7 @@ impl<'a> SuiteReader<'a> {
             (has_choices, format.choice_answer) = (true, None);
         }
 
-        let mut example = read_example(&row, None, line, &format).map_err(RowError::invalid)?;
+        let mut example = read_example(&row, None, line, &format).map_err(RowError::Invalid)?;
         if let Some(id) = IDS.iter().find_map(|name| value(&row, name)) {
             example.id = id;
         }

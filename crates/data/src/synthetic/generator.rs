@@ -17,7 +17,8 @@ use serde_json::Value;
 use tina_http_client::openai::OpenAiServer;
 
 use crate::synthetic::{
-    GenerationTask, RemoteFinish, RemoteModel, RemoteReply,
+    FileError, GenerationError, GenerationTask, RemoteError, RemoteFinish, RemoteModel,
+    RemoteReply,
     batch::{EXAMPLES, GenerationBatch, RejectionReason},
     lines::LineFile,
     task::{ExampleKind, GeneratedExample},
@@ -59,13 +60,13 @@ impl Quota {
 }
 
 /// Generation statistics, including the work before any restarts.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct GenerationReport {
     pub kept: usize,
     pub input_tokens: u64,
     pub output_tokens: u64,
     /// The reason, if generation failed or produced fewer than half of the requested examples.
-    pub failure: Option<String>,
+    pub failure: Option<GenerationError>,
     /// A description of each category of examples (such as a function or label) that got fewer
     /// examples than planned, with the number that it got.
     pub short: Vec<String>,
@@ -90,11 +91,10 @@ impl GenerationReport {
     }
 
     /// Says that too few examples were kept, with a reply that may show why.
-    fn too_few(&self) -> String {
-        let shown = self.last_unusable.as_ref();
-        let shown = shown.map(|start| format!("; the last unusable reply begins {start:?}"));
-        let shown = shown.unwrap_or_default();
-        format!("too few of the generated examples are usable{shown}")
+    fn too_few(&self) -> GenerationError {
+        GenerationError::TooFew {
+            last_unusable: self.last_unusable.clone(),
+        }
     }
 
     fn count(&mut self, replies: &[RemoteReply]) {
@@ -137,17 +137,13 @@ impl SyntheticDataGenerator {
         rows: usize,
         slots: usize,
         max_tokens: u32,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, GenerationError> {
         let state = Self::state_dir(file);
         if file.exists() && !state.exists() {
-            let file = file.display();
-            return Err(format!(
-                "{file} exists, but the generator's state in {} doesn't; delete the file, or choose another with \
-                 --writer-out",
-                state.display()
-            ));
+            let file = file.to_owned();
+            return Err(GenerationError::ForeignFile { file, state });
         }
-        fs::create_dir_all(&state).map_err(|error| format!("{}: {error}", state.display()))?;
+        fs::create_dir_all(&state).map_err(FileError::io(&state))?;
         let model = RemoteModel::open(server, slots, &state.join("replies.jsonl"))?;
         if !file.exists() {
             let _ = fs::remove_file(state.join("added.jsonl"));
@@ -216,7 +212,7 @@ impl SyntheticDataGenerator {
         }
     }
 
-    fn rounds(&mut self, progress: impl Fn(usize)) -> Result<(), String> {
+    fn rounds(&mut self, progress: impl Fn(usize)) -> Result<(), GenerationError> {
         for example in self.task.seed_examples.clone() {
             self.add(&example)?;
         }
@@ -252,7 +248,7 @@ impl SyntheticDataGenerator {
     fn write(
         &mut self,
         numbers: &[(usize, usize)],
-    ) -> Result<Vec<(usize, GeneratedExample)>, String> {
+    ) -> Result<Vec<(usize, GeneratedExample)>, RemoteError> {
         let batch = |&(at, number): &(usize, usize)| GenerationBatch {
             task: &self.task,
             kind: &self.quotas[at].kind,
@@ -290,7 +286,10 @@ impl SyntheticDataGenerator {
     /// Has the generator model answer each new example, and keeps the examples for which it
     /// reproduces the reference answer. To save requests, this verifies only as many examples as
     /// each category still needs.
-    fn check(&mut self, mut waiting: Vec<(usize, GeneratedExample)>) -> Result<(), String> {
+    fn check(
+        &mut self,
+        mut waiting: Vec<(usize, GeneratedExample)>,
+    ) -> Result<(), GenerationError> {
         while !waiting.is_empty() {
             waiting.retain(|(at, _)| self.quotas[*at].remaining() > 0);
             let mut lacking: Vec<usize> = self.quotas.iter().map(Quota::remaining).collect();
@@ -323,7 +322,7 @@ impl SyntheticDataGenerator {
     }
 
     /// Appends an example to the output file, unless it was written before a restart.
-    fn add(&mut self, example: &GeneratedExample) -> Result<(), String> {
+    fn add(&mut self, example: &GeneratedExample) -> Result<(), FileError> {
         if self.added.insert(example.key()) {
             self.output_file.append(&self.task.row(example))?;
             self.added_file.append(&example.key().into())?;

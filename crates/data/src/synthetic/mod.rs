@@ -10,11 +10,13 @@
 //!   request is paid for twice. `tina eval --against` also uses it.
 
 mod batch;
+mod error;
 mod generator;
 mod lines;
 mod remote;
 mod task;
 
+pub use error::{FileError, GenerationError, RemoteError};
 pub use generator::{GenerationReport, SyntheticDataGenerator};
 pub use remote::{Price, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply};
 pub use task::GenerationTask;

@@ -15,10 +15,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tina_base::digest::{hex, sha256};
-use tina_http_client::openai::{OpenAiServer, ServerError};
+use tina_http_client::openai::OpenAiServer;
 use tina_model_files::{ChatMessage, ChatRole};
 
-use super::lines::LineFile;
+use super::{FileError, RemoteError, lines::LineFile};
 use crate::Example;
 
 /// The price in US dollars per million input tokens and per million output tokens.
@@ -147,7 +147,7 @@ pub struct RemoteModel {
 
 impl RemoteModel {
     /// Loads the cached replies from `file`. New replies are appended to it.
-    pub fn open(server: OpenAiServer, slots: usize, file: &Path) -> Result<Self, String> {
+    pub fn open(server: OpenAiServer, slots: usize, file: &Path) -> Result<Self, FileError> {
         let (file, mut replies) = LineFile::open::<(String, RemoteReply)>(file)?;
         // Earlier releases cached failures as empty replies.
         replies
@@ -165,7 +165,7 @@ impl RemoteModel {
     pub fn complete_all(
         &self,
         requests: impl Iterator<Item = Value>,
-    ) -> (Vec<RemoteReply>, Option<String>) {
+    ) -> (Vec<RemoteReply>, Option<RemoteError>) {
         let requests: Vec<Value> = requests.collect();
         let queue = RequestQueue {
             replies: requests.iter().map(|_| OnceLock::new()).collect(),
@@ -202,7 +202,7 @@ impl RemoteModel {
         }
     }
 
-    fn complete(&self, request: &Value) -> Result<RemoteReply, String> {
+    fn complete(&self, request: &Value) -> Result<RemoteReply, RemoteError> {
         let key = hex(&sha256(format!("{} {request}", self.server).as_bytes())[..16]);
         let replies = || self.replies.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(reply) = replies().get(&key) {
@@ -220,14 +220,13 @@ impl RemoteModel {
                     ..RemoteReply::default()
                 });
             }
-            Err(error) => return Err(explain(&error)),
+            Err(error) => return Err(RemoteError::Server(Box::new(error))),
         };
         let message = &answer["choices"][0]["message"];
         if !message.is_object() {
-            return Err(format!(
-                "{} didn't return an OpenAI-compatible chat completion",
-                self.server
-            ));
+            return Err(RemoteError::NotACompletion {
+                server: self.server.to_string(),
+            });
         }
         let tokens = |name: &str| answer["usage"][name].as_u64().unwrap_or(0);
         let reply = RemoteReply {
@@ -253,7 +252,7 @@ struct RequestQueue {
     requests: Vec<Value>,
     replies: Vec<OnceLock<RemoteReply>>,
     next: AtomicUsize,
-    first_error: OnceLock<String>,
+    first_error: OnceLock<RemoteError>,
 }
 
 fn text_with_calls(message: &Value) -> String {
@@ -269,17 +268,4 @@ fn text_with_calls(message: &Value) -> String {
         );
     }
     text
-}
-
-fn explain(error: &ServerError) -> String {
-    let what = match error.status() {
-        _ if error.lacks_credit() => "the account has no credit left",
-        _ if error.is_timeout() => "the request timed out",
-        _ if error.is_malformed() => "the server's response isn't that of an OpenAI-compatible API",
-        Some(401 | 403) => "the API key was rejected",
-        Some(404) => "the URL or the model was not found",
-        Some(_) => "the server rejected a request",
-        None => "the server can't be reached",
-    };
-    format!("{what} ({error})")
 }

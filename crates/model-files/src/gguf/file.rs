@@ -83,7 +83,7 @@ impl GgufFile {
             let (dtype, shape) = (info.ggml_dtype, info.shape.into_dims());
             let start = content.tensor_data_offset.checked_add(info.offset);
             let tensor = located(dtype, shape, start, file.len())
-                .map_err(|message| bad(format!("tensor `{name}`: {message}")))?;
+                .map_err(|error| bad(format!("tensor `{name}`: {error}")))?;
             tensors.insert(name, tensor);
         }
         Ok(Self {
@@ -200,6 +200,22 @@ fn list<'a, T>(value: &'a Value, read: impl Fn(&'a Value) -> Option<T>) -> Optio
     value.to_vec().ok()?.iter().map(read).collect()
 }
 
+#[derive(Debug, thiserror::Error)]
+enum TensorLayoutError {
+    #[error(
+        "rows of {row} values do not fill whole blocks of {} values, which the quantization type \
+         {dtype:?} requires",
+        .dtype.block_size()
+    )]
+    PartialBlock { row: usize, dtype: GgmlDType },
+    #[error("shape {shape:?} is larger than any file")]
+    Overflow { shape: Vec<usize> },
+    #[error("the tensor data is misaligned: it begins at byte {start}, not a multiple of 8")]
+    Misaligned { start: usize },
+    #[error("shape {shape:?} needs {bytes} bytes, but the file is truncated")]
+    Truncated { shape: Vec<usize>, bytes: usize },
+}
+
 /// Computes the byte range of a tensor that begins at `start`, and validates it against the file
 /// size `file`.
 fn located(
@@ -207,31 +223,29 @@ fn located(
     shape: Vec<usize>,
     start: Option<u64>,
     file: usize,
-) -> Result<TensorInfo, String> {
+) -> Result<TensorInfo, TensorLayoutError> {
     let (block, row) = (dtype.block_size(), shape.last().copied().unwrap_or(0));
     if !row.is_multiple_of(block) {
-        return Err(format!(
-            "rows of {row} values do not fill whole blocks of {block} values, which the quantization type {dtype:?} requires"
-        ));
+        return Err(TensorLayoutError::PartialBlock { row, dtype });
     }
     let product = |size: usize, n: &usize| size.checked_mul(*n);
     let bytes = shape.iter().try_fold(dtype.type_size(), product);
-    let bytes = bytes.ok_or_else(|| format!("shape {shape:?} is larger than any file"))? / block;
+    let Some(bytes) = bytes.map(|bytes| bytes / block) else {
+        return Err(TensorLayoutError::Overflow { shape });
+    };
     let start = start.and_then(|start| usize::try_from(start).ok());
     match start.and_then(|start| Some((start, start.checked_add(bytes)?))) {
         // Quantized blocks are read in place, which needs this alignment.
-        Some((start, _)) if !start.is_multiple_of(8) => Err(format!(
-            "the tensor data is misaligned: it begins at byte {start}, not a multiple of 8"
-        )),
+        Some((start, _)) if !start.is_multiple_of(8) => {
+            Err(TensorLayoutError::Misaligned { start })
+        }
         Some((start, end)) if end <= file => Ok(TensorInfo {
             dtype,
             shape,
             start,
             end,
         }),
-        _ => Err(format!(
-            "shape {shape:?} needs {bytes} bytes, but the file is truncated"
-        )),
+        _ => Err(TensorLayoutError::Truncated { shape, bytes }),
     }
 }
 

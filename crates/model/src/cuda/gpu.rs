@@ -13,7 +13,7 @@ use cudarc::driver::{
 };
 
 use super::{
-    context,
+    GpuUnavailable, context,
     dispatch::{Dispatch, GRAPH},
     libraries, pool,
 };
@@ -21,7 +21,7 @@ use crate::{lock, memory::cpu_available};
 use tina_model_files::{ModelError, Result};
 
 /// The lowest compute capability (major) that the kernels support.
-const CAPABILITY: i32 = 8;
+pub(super) const CAPABILITY: i32 = 8;
 /// The number of bytes to leave free on WSL2, capped at a quarter of the GPU's memory. On WSL2,
 /// allocations fail even though the driver still reports that amount as free.
 const FOR_WINDOWS: usize = 2 << 30;
@@ -56,10 +56,6 @@ unsafe impl Argument for f32 {}
 // SAFETY: `u64` has the layout of a device pointer.
 unsafe impl Argument for u64 {}
 
-fn driver_message(error: DriverError) -> String {
-    ModelError::from(error).to_string()
-}
-
 fn gpu_name(ordinal: usize) -> Result<String, DriverError> {
     result::device::get_name(result::device::get(ordinal as i32)?)
 }
@@ -74,27 +70,6 @@ fn compute_capability(ordinal: usize) -> Result<(i32, i32), DriverError> {
     let major = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
     let minor = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
     Ok((major, minor))
-}
-
-/// Lists the visible GPUs, for the error about a device index that doesn't exist.
-fn describe_visible_gpus(count: usize) -> Result<String, DriverError> {
-    let mut gpus = Vec::new();
-    for ordinal in 0..count {
-        gpus.push(format!("cuda:{ordinal} ({})", gpu_name(ordinal)?));
-    }
-    let mut text = match count {
-        0 => "the NVIDIA driver finds no GPU here".to_owned(),
-        1 => format!("there is only 1 GPU here: {}", gpus[0]),
-        _ => format!(
-            "there are only {count} GPUs here: {}; `nvidia-smi -L` lists them in the same order if \
-             CUDA_DEVICE_ORDER=PCI_BUS_ID is set",
-            gpus.join(", ")
-        ),
-    };
-    if let Ok(visible) = std::env::var("CUDA_VISIBLE_DEVICES") {
-        text += &format!("; CUDA_VISIBLE_DEVICES is \"{visible}\"");
-    }
-    Ok(text)
 }
 
 impl Gpu {
@@ -134,12 +109,12 @@ impl Gpu {
     ///
     /// # Errors
     /// Fails if the driver is missing or too old. The error says how to install it.
-    pub fn count() -> Result<usize, String> {
+    pub fn count() -> Result<usize, GpuUnavailable> {
         libraries::load_driver()?;
         match CudaContext::device_count() {
             Ok(count) => Ok(count as usize),
             Err(DriverError(sys::CUresult::CUDA_ERROR_NO_DEVICE)) => Ok(0),
-            Err(error) => Err(driver_message(error)),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -152,18 +127,19 @@ impl Gpu {
 
     /// Checks that the driver, the GPU and cuBLASLt are present and compatible. This creates no
     /// CUDA context and compiles no kernel, so it uses no GPU memory.
-    pub(crate) fn check(ordinal: usize) -> Result<(), String> {
+    pub(crate) fn check(ordinal: usize) -> Result<(), GpuUnavailable> {
         let driver = libraries::load_driver()?;
         let count = Self::count()?;
         if ordinal >= count {
-            return Err(describe_visible_gpus(count).unwrap_or_else(driver_message));
+            return Err(GpuUnavailable::NoSuchGpu {
+                present: (0..count).map(gpu_name).collect::<Result<_, _>>()?,
+                selection: std::env::var("CUDA_VISIBLE_DEVICES").ok(),
+            });
         }
-        let (major, minor) = compute_capability(ordinal).map_err(driver_message)?;
+        let (major, minor) = compute_capability(ordinal)?;
         if major < CAPABILITY {
-            let name = gpu_name(ordinal).map_err(driver_message)?;
-            return Err(format!(
-                "{name} has compute capability {major}.{minor}, but Tina's own kernels need {CAPABILITY}.0 or higher (Ampere or newer)"
-            ));
+            let name = gpu_name(ordinal)?;
+            return Err(GpuUnavailable::OldGpu { name, major, minor });
         }
         libraries::load_cublaslt(driver, (major, minor))
     }

@@ -7,9 +7,9 @@ use std::{path::PathBuf, sync::LazyLock};
 
 use cudarc::driver::sys;
 use libloading::Library;
-use tina_base::device::{SEARCHED_PLACES, nvidia_libraries};
+use tina_base::device::nvidia_libraries;
 
-use super::cublaslt::CHOSEN;
+use super::{GpuUnavailable, cublaslt::CHOSEN};
 
 /// The oldest supported versions of the driver and of cuBLASLt. The driver encodes CUDA 12.0 as
 /// 12,000, and cuBLASLt encodes it as 120,000.
@@ -25,22 +25,11 @@ pub(super) static IS_WSL: LazyLock<bool> = LazyLock::new(|| {
 /// A GPU's compute capability, as major and minor version.
 type Capability = (i32, i32);
 
-/// Says how to get a current driver. On WSL2, a Linux driver would break the one of Windows.
-fn driver_remedy() -> &'static str {
-    if *IS_WSL {
-        return "install NVIDIA's current driver in Windows, and none in WSL";
-    }
-    "install a current one with `sudo apt install nvidia-driver-580`"
-}
-
 /// Loads the driver, and returns its version number.
-pub(super) fn load_driver() -> Result<i32, String> {
+pub(super) fn load_driver() -> Result<i32, GpuUnavailable> {
     // SAFETY: this only tries to load libcuda, whose initializers have no preconditions.
     if !unsafe { sys::is_culib_present() } {
-        return Err(format!(
-            "there is no NVIDIA driver (libcuda.so.1) here: {}, or start the container with `docker run --gpus all`",
-            driver_remedy()
-        ));
+        return Err(GpuUnavailable::NoDriver);
     }
     let mut driver = 0;
     // SAFETY: the driver is present, and the call writes only to `driver`.
@@ -48,18 +37,12 @@ pub(super) fn load_driver() -> Result<i32, String> {
     check_driver(status, driver).map(|()| driver)
 }
 
-fn check_driver(status: sys::CUresult, driver: i32) -> Result<(), String> {
+fn check_driver(status: sys::CUresult, driver: i32) -> Result<(), GpuUnavailable> {
     if status == sys::CUresult::CUDA_ERROR_STUB_LIBRARY {
-        return Err("the CUDA toolkit's stub of libcuda.so hides the driver (CUDA_ERROR_STUB_LIBRARY): remove the \
-                    folder `stubs` from LD_LIBRARY_PATH and from /etc/ld.so.conf.d"
-            .to_owned());
+        return Err(GpuUnavailable::StubDriver);
     }
     if status.result().is_err() || driver < OLDEST.0 {
-        return Err(format!(
-            "the NVIDIA driver is made for CUDA {}, but Tina needs 12.0 or newer: {}",
-            driver_version(driver),
-            driver_remedy()
-        ));
+        return Err(GpuUnavailable::OldDriver { driver });
     }
     Ok(())
 }
@@ -74,18 +57,18 @@ fn oldest_cublaslt(capability: Capability) -> usize {
     }
 }
 
-fn driver_version(driver: i32) -> String {
+pub(super) fn driver_version(driver: i32) -> String {
     format!("{}.{}", driver / 1000, driver % 1000 / 10)
 }
 
-fn version(library: usize) -> String {
+pub(super) fn version(library: usize) -> String {
     let (major, minor) = (library / 10_000, library / 100 % 100);
     format!("{major}.{minor}.{}", library % 100)
 }
 
 /// Loads the first cuBLASLt that is compatible with this driver and this compute capability.
 /// A process loads only one, so GPUs that are opened later are checked against it.
-pub(super) fn load_cublaslt(driver: i32, capability: Capability) -> Result<(), String> {
+pub(super) fn load_cublaslt(driver: i32, capability: Capability) -> Result<(), GpuUnavailable> {
     if let Some((_, version)) = CHOSEN.get() {
         return check(*version, driver, capability);
     }
@@ -112,7 +95,7 @@ fn first_fit<L>(
     libraries: impl Iterator<Item = (L, usize)>,
     driver: i32,
     capability: Capability,
-) -> Result<(L, usize), String> {
+) -> Result<(L, usize), GpuUnavailable> {
     let mut first_error = None;
     for (library, version) in libraries {
         match check(version, driver, capability) {
@@ -120,37 +103,23 @@ fn first_fit<L>(
             Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(first_error.unwrap_or_else(|| {
-        format!(
-            "there is no cuBLASLt (libcublasLt.so.12 or newer) here: run `pip install nvidia-cublas-cu12`. \
-             Tina has looked in {SEARCHED_PLACES}"
-        )
-    }))
+    Err(first_error.unwrap_or(GpuUnavailable::NoCublaslt))
 }
 
 /// Rejects a cuBLASLt version that is incompatible with the driver or the GPU.
-fn check(library: usize, driver: i32, capability: Capability) -> Result<(), String> {
-    let found = version(library);
+fn check(library: usize, driver: i32, capability: Capability) -> Result<(), GpuUnavailable> {
     if library < OLDEST.1 {
-        return Err(format!(
-            "cuBLASLt {found} is too old: install version 12 or newer with \
-             `pip install nvidia-cublas-cu12`"
-        ));
+        return Err(GpuUnavailable::OldCublaslt { library });
     }
     if library / 10_000 > driver as usize / 1000 {
-        return Err(format!(
-            "cuBLASLt {found} needs a newer driver than the one here, which is made for CUDA {}: \
-             {}, or install an older cuBLASLt with `pip install nvidia-cublas-cu12`",
-            driver_version(driver),
-            driver_remedy()
-        ));
+        return Err(GpuUnavailable::CublasltNewerThanDriver { library, driver });
     }
     if library < oldest_cublaslt(capability) {
-        let needed = format!("12.{}", oldest_cublaslt(capability) / 100 % 100);
-        return Err(format!(
-            "cuBLASLt {found} is older than this GPU, which needs {needed} or newer: \
-             upgrade it with `pip install 'nvidia-cublas-cu12>={needed}'`"
-        ));
+        let needed_minor = oldest_cublaslt(capability) / 100 % 100;
+        return Err(GpuUnavailable::CublasltOlderThanGpu {
+            library,
+            needed_minor,
+        });
     }
     Ok(())
 }
@@ -171,7 +140,9 @@ mod tests {
 
     #[test]
     fn the_stub_of_the_toolkit_is_no_outdated_driver() {
-        let error = check_driver(sys::CUresult::CUDA_ERROR_STUB_LIBRARY, 0).unwrap_err();
+        let error = check_driver(sys::CUresult::CUDA_ERROR_STUB_LIBRARY, 0)
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("`stubs`") && !error.contains("12.0"),
             "{error}"
@@ -204,7 +175,9 @@ mod tests {
         assert_eq!(chosen(13_000, (9, 0)), Ok("new"));
         assert_eq!(chosen(12_080, (9, 0)), Ok("old"));
         assert_eq!(chosen(12_080, (12, 0)), Ok("fits"));
-        let none = first_fit(here[..1].iter().copied(), 12_080, (9, 0)).unwrap_err();
+        let none = first_fit(here[..1].iter().copied(), 12_080, (9, 0))
+            .unwrap_err()
+            .to_string();
         assert!(none.contains("needs a newer driver"), "{none}");
     }
 }

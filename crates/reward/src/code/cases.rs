@@ -75,6 +75,23 @@ enum Place {
     InList,
 }
 
+/// What is wrong with a field of tests. The message continues the sentence "the field NAME …".
+#[derive(Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum TestFormatError {
+    #[error("has no tests")]
+    Empty,
+    #[error("has inputs or outputs that aren't text, and no fn_name")]
+    NotText,
+    #[error("has a number where a test should be")]
+    Number,
+    #[error("has tests for {0}, but only Python can be run")]
+    Language(String),
+    #[error("has {inputs} inputs for {outputs} outputs")]
+    Unpaired { inputs: usize, outputs: usize },
+    #[error("has neither test code, nor inputs with outputs")]
+    Unknown,
+}
+
 impl Tests {
     pub fn from_code(code: Vec<String>) -> Self {
         Self {
@@ -86,10 +103,7 @@ impl Tests {
     }
 
     /// Reads the `value` of a row's field with tests.
-    ///
-    /// # Errors
-    /// The error continues the sentence "the field NAME …".
-    pub fn read(value: &Value, row: &Row) -> Result<Self, String> {
+    pub fn read(value: &Value, row: &Row) -> Result<Self, TestFormatError> {
         let metadata = row.get("metadata").map(unpacked).unwrap_or_default();
         let in_metadata = || entry_point(metadata.as_object()?);
         let mut found = Found {
@@ -101,13 +115,13 @@ impl Tests {
         let entry_point = found.entry_point;
         let cases = match (found.code, found.pairs) {
             (code, _) if !code.is_empty() => Cases::Code(code),
-            (_, pairs) if pairs.is_empty() => return Err("has no tests".to_owned()),
+            (_, pairs) if pairs.is_empty() => return Err(TestFormatError::Empty),
             (_, pairs) if entry_point.is_some() => Cases::Calls(pairs),
             (_, pairs) => {
                 let texts =
                     |(input, output): &(Value, Value)| Some((lines(input)?, lines(output)?));
                 let texts: Option<Vec<_>> = pairs.iter().map(texts).collect();
-                Cases::Stdin(texts.ok_or("has inputs or outputs that aren't text, and no fn_name")?)
+                Cases::Stdin(texts.ok_or(TestFormatError::NotText)?)
             }
         };
         let setup = SETUPS
@@ -132,7 +146,7 @@ impl Tests {
 }
 
 impl Found {
-    fn add(&mut self, value: &Value, place: Place) -> Result<(), String> {
+    fn add(&mut self, value: &Value, place: Place) -> Result<(), TestFormatError> {
         match unpacked(value) {
             Value::Null => Ok(()),
             Value::String(code) if code.trim().is_empty() => Ok(()),
@@ -144,17 +158,15 @@ impl Found {
                 .iter()
                 .try_for_each(|item| self.add(item, Place::InList)),
             Value::Object(fields) => self.add_object(&fields, place),
-            _ => Err("has a number where a test should be".to_owned()),
+            _ => Err(TestFormatError::Number),
         }
     }
 
-    fn add_object(&mut self, fields: &Row, place: Place) -> Result<(), String> {
+    fn add_object(&mut self, fields: &Row, place: Place) -> Result<(), TestFormatError> {
         if let Some(language) = fields.get("language").and_then(Value::as_str)
             && !language.to_lowercase().starts_with("py")
         {
-            return Err(format!(
-                "has tests for {language}, but only Python can be run"
-            ));
+            return Err(TestFormatError::Language(language.to_owned()));
         }
         self.entry_point = entry_point(fields).or(self.entry_point.take());
         let first = |names: &[&str]| {
@@ -167,18 +179,17 @@ impl Found {
                 if self.has_several_cases(fields, inputs, place) =>
             {
                 if inputs.len() != outputs.len() {
-                    return Err(format!(
-                        "has {} inputs for {} outputs",
-                        inputs.len(),
-                        outputs.len()
-                    ));
+                    return Err(TestFormatError::Unpaired {
+                        inputs: inputs.len(),
+                        outputs: outputs.len(),
+                    });
                 }
                 self.pairs
                     .extend(inputs.iter().cloned().zip(outputs.iter().cloned()));
             }
             (Some(input), Some(output), _) => self.pairs.push((input.clone(), output.clone())),
             (.., Some(inner)) => self.add(inner, Place::Alone)?,
-            _ => return Err("has neither test code, nor inputs with outputs".to_owned()),
+            _ => return Err(TestFormatError::Unknown),
         }
         Ok(())
     }
@@ -244,7 +255,7 @@ mod tests {
 
     use super::*;
 
-    fn read(value: &Value) -> Result<Cases, String> {
+    fn read(value: &Value) -> Result<Cases, TestFormatError> {
         Tests::read(value, &Row::new()).map(|tests| tests.cases)
     }
 
@@ -301,7 +312,10 @@ mod tests {
             (json!({"language": "cpp", "test_cases": []}), "only Python"),
             (json!({"target": 24}), "neither"),
         ] {
-            assert!(read(&value).unwrap_err().contains(words), "{value}");
+            assert!(
+                read(&value).unwrap_err().to_string().contains(words),
+                "{value}"
+            );
         }
     }
 }

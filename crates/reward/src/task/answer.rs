@@ -3,12 +3,12 @@
 
 use serde_json::Value;
 
-use crate::task::{NO_LABEL, RawTarget, Task};
+use crate::task::{NO_LABEL, RawTarget, TargetError, Task};
 
 pub(crate) struct Answer;
 
 impl Task for Answer {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         // SQuAD 2.0 marks an unanswerable question with an empty list. An empty cell, in contrast,
         // is more likely to be unlabelled.
         let answers = raw.value.get("text").unwrap_or(&raw.value);
@@ -16,10 +16,8 @@ impl Task for Answer {
             return Ok(vec![NO_LABEL.to_owned()]);
         }
         match (&raw.texts[..], &raw.value) {
-            ([], Value::Object(_)) => {
-                Err("is an object, which needs data.task = \"record\"".into())
-            }
-            ([], _) => Err("must be text or a number, and not empty".to_owned()),
+            ([], Value::Object(_)) => Err(TargetError::UnexpectedRecord),
+            ([], _) => Err(TargetError::NotText),
             (texts, _) => Ok(texts.to_vec()),
         }
     }

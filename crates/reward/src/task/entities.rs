@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 
 use crate::task::{
-    Description, Metric, MetricName, Output, RawTarget, Task, is_named, join_tokens, list_names,
+    Description, Metric, MetricName, Output, RawTarget, TargetError, Task, is_named, join_tokens,
+    list_names,
     output::{find_json, scalar, write_json},
     record::Record,
 };
@@ -30,21 +31,24 @@ pub(crate) struct Entities;
 /// An entity's type and its text.
 type Entity = (String, String);
 
-fn read_entities(raw: &RawTarget) -> Result<Vec<Entity>, String> {
+fn read_entities(raw: &RawTarget) -> Result<Vec<Entity>, TargetError> {
     // spaCy wraps the list in an object.
     let value = raw.value.get("entities").unwrap_or(&raw.value);
     match value {
         Value::Null => Ok(Vec::new()),
-        Value::Object(types) => by_type(types).ok_or_else(|| "must list the texts of each type".into()),
-        Value::Array(tags) if !tags.is_empty() && tags.iter().all(Value::is_number) => Err(
-            "has tags as numbers, but the file doesn't name them; replace them by their names, such as B-PER".to_owned(),
-        ),
-        Value::Array(tags) if !tags.is_empty() && tags.iter().all(Value::is_string) => {
-            from_tags(raw, &tags.iter().filter_map(Value::as_str).collect::<Vec<_>>())
+        Value::Object(types) => by_type(types).ok_or(TargetError::NotEntitiesByType),
+        Value::Array(tags) if !tags.is_empty() && tags.iter().all(Value::is_number) => {
+            Err(TargetError::UnnamedTags)
         }
+        Value::Array(tags) if !tags.is_empty() && tags.iter().all(Value::is_string) => from_tags(
+            raw,
+            &tags.iter().filter_map(Value::as_str).collect::<Vec<_>>(),
+        ),
         Value::Array(spans) => spans.iter().map(|span| from_span(span, raw)).collect(),
-        Value::String(tags) if !tags.trim().is_empty() => from_tags(raw, &tags.split_whitespace().collect::<Vec<_>>()),
-        _ => Err("must be a list of entities, spans or tags".to_owned()),
+        Value::String(tags) if !tags.trim().is_empty() => {
+            from_tags(raw, &tags.split_whitespace().collect::<Vec<_>>())
+        }
+        _ => Err(TargetError::NotEntities),
     }
 }
 
@@ -81,17 +85,16 @@ fn split_tag(tag: &str) -> (char, &str) {
 }
 
 /// Decodes one tag per token, in the schemes IO, BIO, BIOES and BILOU.
-fn from_tags(raw: &RawTarget, tags: &[&str]) -> Result<Vec<Entity>, String> {
+fn from_tags(raw: &RawTarget, tags: &[&str]) -> Result<Vec<Entity>, TargetError> {
     let tokens: Vec<&str> = match raw.tokens[..] {
         [] => raw.input.split_whitespace().collect(),
         _ => raw.tokens.iter().map(String::as_str).collect(),
     };
     if tokens.len() != tags.len() {
-        return Err(format!(
-            "has {} tags for {} tokens",
-            tags.len(),
-            tokens.len()
-        ));
+        return Err(TargetError::TagCount {
+            tags: tags.len(),
+            tokens: tokens.len(),
+        });
     }
     let mut entities: Vec<Entity> = Vec::new();
     let mut is_open = false;
@@ -145,7 +148,7 @@ fn values_of<'a>(fields: &[(&String, &'a Value)], keys: &str) -> Vec<&'a Value> 
 }
 
 /// Reads `{"text", "type"}`, `{"start", "end", "label"}`, `[start, end, label]` or `[text, type]`.
-fn from_span(span: &Value, raw: &RawTarget) -> Result<Entity, String> {
+fn from_span(span: &Value, raw: &RawTarget) -> Result<Entity, TargetError> {
     let fields = span_fields(span);
     let find = |keys| values_of(&fields, keys).first().copied();
     // Protocol Buffers leave out a start of 0.
@@ -170,9 +173,8 @@ fn from_span(span: &Value, raw: &RawTarget) -> Result<Entity, String> {
     // Label Studio has the type in a list.
     let kind = kind.and_then(|kind| scalar(kind.get(0).unwrap_or(kind)));
     let text = text.and_then(scalar).or_else(|| cut(offsets?, raw));
-    kind.zip(text).ok_or_else(|| {
-        format!("has an entity without a type, or without a text or valid offsets: {span}")
-    })
+    kind.zip(text)
+        .ok_or_else(|| TargetError::IncompleteEntity(Box::new(span.clone())))
 }
 
 /// Returns the text between two offsets. They count tokens if the input is a list of tokens, and
@@ -262,7 +264,7 @@ fn group_by_type(entities: Vec<Entity>) -> Value {
 }
 
 impl Task for Entities {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         Ok(vec![write_json(&group_by_type(read_entities(raw)?))])
     }
 
@@ -350,6 +352,7 @@ mod tests {
                 Entities
                     .write_target(&raw(TEXT, value))
                     .unwrap_err()
+                    .to_string()
                     .contains(expected)
             );
         }

@@ -1,7 +1,7 @@
 //! Classification with one label per input. The answer verifier decides whether a label is correct.
 
 use crate::task::{
-    Metric, Output, RawTarget, Task,
+    Metric, Output, RawTarget, TargetError, Task,
     answer::Answer,
     labels::label_key,
     matches::{Item, Matches},
@@ -10,7 +10,7 @@ use crate::task::{
 pub(crate) struct Label;
 
 impl Task for Label {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         Answer.write_target(raw)
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::task::{
-    Description, Metric, MetricName, Output, RawTarget, Task, list_names,
+    Description, Metric, MetricName, Output, RawTarget, TargetError, Task, list_names,
     matches::{Item, Matches},
     output::{normalize, scalar},
 };
@@ -111,10 +111,8 @@ fn matches(outputs: &[Output<'_>]) -> Matches {
 }
 
 impl Task for Labels {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
-        let labels = read_labels(&raw.value).ok_or(
-            "must be a list of labels, a text with commas between them, or flags of 0 and 1",
-        )?;
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
+        let labels = read_labels(&raw.value).ok_or(TargetError::NotLabels)?;
         Ok(vec![write_labels(labels.iter().map(String::as_str))])
     }
 

@@ -18,6 +18,7 @@ mod reasoning;
 mod record;
 mod rewrite;
 mod score;
+mod target_error;
 mod text;
 
 use serde_json::Value;
@@ -30,6 +31,7 @@ pub use self::{
     output::Output,
     record::{is_record, json_schema},
     score::parse_score,
+    target_error::TargetError,
     text::SUMMARIES,
 };
 
@@ -103,7 +105,7 @@ pub struct RawTarget {
 
 impl RawTarget {
     /// Returns the texts of a target that may also be several columns, each with one reference.
-    fn references(&self) -> Result<Vec<String>, String> {
+    fn references(&self) -> Result<Vec<String>, TargetError> {
         let columns = self
             .value
             .as_object()
@@ -114,7 +116,7 @@ impl RawTarget {
             texts.extend(columns.filter_map(output::scalar));
         }
         if texts.is_empty() {
-            return Err("must be text or a number, and not empty".to_owned());
+            return Err(TargetError::NotText);
         }
         Ok(texts)
     }
@@ -146,12 +148,9 @@ impl Metric {
 
 pub trait Task: Sync {
     /// Writes a row's target as the model should. Each text is a correct answer.
-    ///
-    /// # Errors
-    /// The error continues the sentence "field NAME …".
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         if raw.texts.is_empty() {
-            return Err("must be text or a number, and not empty".to_owned());
+            return Err(TargetError::NotText);
         }
         Ok(raw.texts.clone())
     }

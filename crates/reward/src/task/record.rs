@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::task::{
-    Description, Metric, MetricName, Output, RawTarget, Task,
+    Description, Metric, MetricName, Output, RawTarget, TargetError, Task,
     entities::tags_as_entities,
     list_names,
     matches::{Item, Matches},
@@ -163,9 +163,9 @@ fn schema_of(values: &[&Value]) -> Option<Value> {
 }
 
 impl Task for Record {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         if !is_record(&raw.value) && raw.value != json!([]) {
-            return Err("must be a JSON object, or a list of objects".to_owned());
+            return Err(TargetError::NotARecord);
         }
         let mut value = raw.value.clone();
         // A model can't count tokens, so the tags beside an intent are written as the texts they mark.

@@ -1,12 +1,14 @@
 //! A corrected copy of the input: punctuation, grammar or normalization. Copying the input is
 //! nearly correct, so its error rate is reported next to the model's.
 
-use crate::task::{Description, Metric, MetricName, Output, RawTarget, Task, error_rate::Errors};
+use crate::task::{
+    Description, Metric, MetricName, Output, RawTarget, TargetError, Task, error_rate::Errors,
+};
 
 pub(crate) struct Rewrite;
 
 impl Task for Rewrite {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         raw.references()
     }
 

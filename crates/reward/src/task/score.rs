@@ -1,6 +1,6 @@
 //! Regression. The target is a number on a scale, and an output is measured by how far off it is.
 
-use crate::task::{Description, Metric, MetricName, Output, RawTarget, Task};
+use crate::task::{Description, Metric, MetricName, Output, RawTarget, TargetError, Task};
 
 pub(crate) struct Score;
 
@@ -57,12 +57,12 @@ fn ranks(values: &[f64]) -> Vec<f64> {
 }
 
 impl Task for Score {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         let number = raw
             .texts
             .first()
             .and_then(|text| parse_score(text))
-            .ok_or("must be a number")?;
+            .ok_or(TargetError::NotANumber)?;
         // Datasets store 3.8 in single precision, which would otherwise be written as 3.799999952316284.
         let single = number as f32;
         Ok(vec![if f64::from(single) == number {

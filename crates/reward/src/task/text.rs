@@ -3,7 +3,9 @@
 
 use tina_verifier::similarity::{Chrf, rouge_l};
 
-use crate::task::{Description, Metric, MetricName, Output, RawTarget, Task, is_named};
+use crate::task::{
+    Description, Metric, MetricName, Output, RawTarget, TargetError, Task, is_named,
+};
 
 /// Words in the names of columns with summaries.
 pub const SUMMARIES: [&str; 5] = ["summary", "summaries", "highlights", "abstract", "tldr"];
@@ -11,7 +13,7 @@ pub const SUMMARIES: [&str; 5] = ["summary", "summaries", "highlights", "abstrac
 pub(crate) struct Text;
 
 impl Task for Text {
-    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, TargetError> {
         raw.references()
     }
 

@@ -61,8 +61,8 @@ pub enum ExecutionError {
 #[derive(Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum TestsError {
     /// The row has no tests in a known format.
-    #[error("{reason}")]
-    Unreadable { reason: String },
+    #[error(transparent)]
+    Unreadable(#[from] tina_data::ReadTestsError),
     /// The runner has reported this, for example for a missing package.
     #[error("{reason}")]
     Broken { reason: String },

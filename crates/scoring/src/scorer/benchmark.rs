@@ -21,7 +21,7 @@ impl Scorer {
         values.push(RewardValue {
             name: BENCHMARK_SCORE.into(),
             value: score.as_ref().ok().copied(),
-            reason: score.err(),
+            reason: score.err().map(|reason| reason.to_string()),
             ..RewardValue::default()
         });
         values

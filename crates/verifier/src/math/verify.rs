@@ -65,9 +65,9 @@ impl VerifyOutcome {
     }
 
     /// Returns whether the answer is correct, or the reason why it is unscored.
-    pub fn correctness(&self) -> Result<bool, String> {
+    pub fn correctness(&self) -> Result<bool, UnscoredReason> {
         match self {
-            Self::Unscored(why) => Err(why.to_string()),
+            Self::Unscored(why) => Err(why.clone()),
             judged => Ok(*judged == Self::Equal),
         }
     }

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use tina_config::RunConfig;
 
-use super::{DataError, parse_if_string};
+use super::{DataError, ToolListError, parse_if_string, schema::SchemaViolation};
 
 /// Maps Python type names to JSON Schema types. Gemini uses the JSON Schema names in upper case.
 const TYPES: [(&str, &str); 7] = [
@@ -29,20 +29,20 @@ impl ToolList {
         let Some(text) = &config.data.tools else {
             return Ok(None);
         };
-        let list = Self::parse(text).map_err(|message| DataError::source("data.tools", message));
+        let list = Self::parse(text).map_err(|error| DataError::invalid("data.tools", error));
         list.map(Some)
     }
 
     /// Parses the content of a file of tool definitions.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, ToolListError> {
         // The file holds either one list or one function per line.
         let values = serde_json::Deserializer::from_str(text.trim_start_matches('\u{feff}'));
         let values: Result<Vec<Value>, _> = values.into_iter().collect();
         let mut values = values.map_err(|error| {
             if text.trim_start().starts_with(['[', '{']) {
-                format!("invalid JSON: {error}")
+                ToolListError::InvalidJson(error)
             } else {
-                format!("{text} can't be read")
+                ToolListError::MissingFile(text.to_owned())
             }
         })?;
         let value = match values.len() {
@@ -51,25 +51,21 @@ impl ToolList {
         };
         let list = Self::read(&value)?;
         if list.functions.is_empty() {
-            return Err("the tools file defines no functions".to_owned());
+            return Err(ToolListError::Empty);
         }
         Ok(list)
     }
 
     /// Reads an OpenAI or Gemini tool list, an MCP `tools/list` response, or a list of bare
     /// function definitions. The value may also be a string that contains JSON.
-    pub(super) fn read(value: &Value) -> Result<Self, String> {
+    pub(super) fn read(value: &Value) -> Result<Self, ToolListError> {
         let value = parse_if_string(value);
         let inner = value.pointer("/result/tools").or(value.get("tools"));
         let one = std::slice::from_ref(&value);
         let items = match inner.unwrap_or(&value) {
             Value::Array(items) => items,
             Value::Object(_) => one,
-            _ => {
-                return Err(
-                    "the tools are neither a list nor valid JSON; were they cut off?".to_owned(),
-                );
-            }
+            _ => return Err(ToolListError::NotAList),
         };
         let items = items.iter().flat_map(|item| {
             let names = ["functionDeclarations", "function_declarations"];
@@ -91,9 +87,13 @@ impl ToolList {
         &self.text
     }
 
-    /// Validates the arguments of a call. Returns the error message, or `None` if they are valid or
-    /// the function is unknown.
-    pub fn validation_error(&self, name: &str, arguments: &Map<String, Value>) -> Option<String> {
+    /// Validates the arguments of a call. Returns `None` if they are valid or the function is
+    /// unknown.
+    pub fn validation_error(
+        &self,
+        name: &str,
+        arguments: &Map<String, Value>,
+    ) -> Option<SchemaViolation> {
         super::schema::validation_error(&self.get(name)?["parameters"], arguments)
     }
 
@@ -103,24 +103,20 @@ impl ToolList {
         functions.find(|function| function["name"] == name)
     }
 
-    pub(super) fn names(&self) -> String {
+    pub(super) fn names(&self) -> Vec<String> {
         let names = self.functions.iter().map(|tool| &tool["function"]["name"]);
-        let names: Vec<&str> = names.filter_map(Value::as_str).collect();
-        names.join(", ")
+        names.filter_map(Value::as_str).map(str::to_owned).collect()
     }
 }
 
 /// Converts one function definition to OpenAI's format.
-fn function(given: &Value) -> Result<Value, String> {
+fn function(given: &Value) -> Result<Value, ToolListError> {
     let given = parse_if_string(given);
     let inner = Some(&given["function"]).filter(|inner| inner.is_object());
     let own = inner.unwrap_or(&given);
     let find = |keys: &[&str]| keys.iter().find_map(|key| own.get(*key));
     let Some(name) = find(&["name", "api_name", "tool_name"]).and_then(Value::as_str) else {
-        return Err(format!(
-            "a tool definition has no name; add one, or leave it out: {}",
-            crate::rows::shown(&given)
-        ));
+        return Err(ToolListError::Unnamed(Box::new(given)));
     };
     let schemas = [
         "parameters",

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use tina_model_files::{ChatMessage, ChatRole, ChatToolCall};
 use tina_reply::calls::ParsedToolCall;
 
-use super::{ToolList, parse_if_string, parts, schema};
+use super::{ToolError, ToolList, parse_if_string, parts, schema};
 use crate::{ReaderOptions, formats::reasoning::read_reasoning};
 
 /// The JSON keys that may hold a chat message's role. The next constant lists the keys for its
@@ -55,25 +55,19 @@ pub(super) enum TargetResponse {
 
 impl Dialogue {
     /// Parses a list of messages, a string that contains such a list, or a plain question.
-    pub(super) fn read(value: &Value) -> Result<Self, String> {
+    pub(super) fn read(value: &Value) -> Result<Self, ToolError> {
         let opened = parse_if_string(value);
         let turns = match &opened {
             // BFCL has one list of messages per user turn.
             Value::Array(lists) if lists.iter().all(Value::is_array) && !lists.is_empty() => {
                 match &lists[..] {
                     [Value::Array(turns)] => turns,
-                    _ => {
-                        return Err(
-                            "the row has several questions; put each in its own row".to_owned()
-                        );
-                    }
+                    _ => return Err(ToolError::SeveralQuestions),
                 }
             }
             Value::Array(turns) => turns,
             _ => {
-                let question = value
-                    .as_str()
-                    .ok_or("the question must be text or a conversation")?;
+                let question = value.as_str().ok_or(ToolError::NotAConversation)?;
                 let turns = vec![("user", json!({"content": question}))];
                 return Ok(Self { turns });
             }
@@ -82,17 +76,17 @@ impl Dialogue {
             let name = WHO.iter().find_map(|key| turn[*key].as_str());
             let name = name.map(str::to_lowercase).unwrap_or_default();
             let known = ROLES.iter().find(|(_, names)| names.contains(&&*name));
-            let unknown = || {
-                format!(
-                    "turn {} of the conversation has an unknown role: {name:?}",
-                    at + 1
-                )
-            };
-            Ok((known.ok_or_else(unknown)?.0, turn))
+            match known {
+                Some((role, _)) => Ok((*role, turn)),
+                None => Err(ToolError::UnknownRole {
+                    turn: at + 1,
+                    role: name,
+                }),
+            }
         };
         let turns = turns.iter().flat_map(parts::plain).enumerate().map(turn);
         Ok(Self {
-            turns: turns.collect::<Result<_, String>>()?,
+            turns: turns.collect::<Result<_, ToolError>>()?,
         })
     }
 
@@ -140,17 +134,12 @@ impl Dialogue {
         self,
         tools: &ToolList,
         options: &ReaderOptions,
-    ) -> Result<(Vec<ChatMessage>, Option<ChatMessage>), String> {
+    ) -> Result<(Vec<ChatMessage>, Option<ChatMessage>), ToolError> {
         let mut messages = Vec::with_capacity(self.turns.len());
         let mut call_count = 0;
         let mut result_count = 0;
         for (at, (role, turn)) in self.turns.into_iter().enumerate() {
-            let content = message_text(&turn).ok_or_else(|| {
-                format!(
-                    "turn {} of the conversation has non-text content, such as an image",
-                    at + 1
-                )
-            })?;
+            let content = message_text(&turn).ok_or(ToolError::NotText { turn: at + 1 })?;
             let mut message = match role {
                 "assistant" | "call" => reply(role, &turn, &content, tools, options)?,
                 "tool" => {
@@ -171,7 +160,7 @@ impl Dialogue {
         let last = messages.pop_if(|last| last.role == ChatRole::Assistant);
         match messages.last() {
             Some(message) if message.role != ChatRole::System => Ok((messages, last)),
-            _ => Err("the conversation has no message for the model to respond to".to_owned()),
+            _ => Err(ToolError::NoQuestion),
         }
     }
 }
@@ -209,7 +198,7 @@ fn reply(
     content: &str,
     tools: &ToolList,
     options: &ReaderOptions,
-) -> Result<ChatMessage, String> {
+) -> Result<ChatMessage, ToolError> {
     let list = match role {
         "call" => parse_if_string(&content.into()),
         _ => parse_if_string(&turn["tool_calls"]),
@@ -219,9 +208,7 @@ fn reply(
         (Value::Null, Some(call)) => vec![call.clone()],
         (Value::Array(calls), _) => calls,
         (call @ Value::Object(_), _) => vec![call],
-        (Value::String(_), _) => {
-            return Err("the tool call is not valid JSON; was it cut off?".to_owned());
-        }
+        (Value::String(_), _) => return Err(ToolError::CallNotJson),
         _ => Vec::new(),
     };
 
@@ -298,20 +285,27 @@ pub(super) fn up_to_call(messages: &[ChatMessage]) -> Option<(Vec<ChatMessage>, 
     Some((before.to_vec(), call.clone()))
 }
 
-fn call(given: &Value) -> Result<ChatToolCall, String> {
+fn call(given: &Value) -> Result<ChatToolCall, ToolError> {
     let own = Some(&given["function"])
         .filter(|own| own.is_object())
         .unwrap_or(given);
     let mut names = NAMES.iter().filter_map(|key| own[*key].as_str());
-    let name = names.next().ok_or("a tool call has no function name")?;
+    let name = names.next().ok_or(ToolError::UnnamedCall)?;
     let arguments = match ARGUMENTS.iter().find_map(|key| own.get(*key)) {
         None | Some(Value::Null) => Map::new(),
         Some(Value::Object(arguments)) => arguments.clone(),
         Some(Value::String(text)) if text.trim().is_empty() => Map::new(),
-        Some(Value::String(text)) => serde_json::from_str(text).map_err(|error| {
-            format!("the arguments of the call to {name} are not valid JSON; were they cut off? ({error})")
-        })?,
-        Some(_) => return Err(format!("the arguments of the call to {name} are not a JSON object")),
+        Some(Value::String(text)) => {
+            serde_json::from_str(text).map_err(|source| ToolError::ArgumentsNotJson {
+                name: name.to_owned(),
+                source,
+            })?
+        }
+        Some(_) => {
+            return Err(ToolError::ArgumentsNotAnObject {
+                name: name.to_owned(),
+            });
+        }
     };
     Ok(ChatToolCall {
         id: None,
@@ -345,7 +339,7 @@ impl TargetResponse {
         value: &Value,
         tools: &ToolList,
         options: &ReaderOptions,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, ToolError> {
         let opened = parse_if_string(value);
         let items = match &opened {
             Value::Array(items) => items.clone(),
@@ -376,7 +370,7 @@ impl TargetResponse {
             .iter()
             .any(|begin| text.trim_start().starts_with(begin));
         if begins_json && !opened.is_array() && !opened.is_object() {
-            return Err("the answer is not valid JSON; was it cut off?".to_owned());
+            return Err(ToolError::AnswerNotJson);
         }
         let message = in_text(text, tools, options);
         Ok((!text.trim().is_empty()).then(|| Self::from_message(&message)))
@@ -397,7 +391,7 @@ impl TargetResponse {
     }
 
     /// Checks that each call names a defined function and has valid arguments.
-    pub(super) fn check(&self, tools: &ToolList) -> Result<(), String> {
+    pub(super) fn check(&self, tools: &ToolList) -> Result<(), ToolError> {
         let Self::Calls(calls) = self else {
             return Ok(());
         };
@@ -411,13 +405,15 @@ impl TargetResponse {
             else {
                 continue;
             };
-            let function = tools.get(name).ok_or_else(|| {
-                format!("the row calls {name}, but its tools are {}: add {name} to them, or remove the row", tools.names())
+            let function = tools.get(name).ok_or_else(|| ToolError::UnknownFunction {
+                name: name.to_owned(),
+                defined: tools.names(),
             })?;
-            if let Some(reason) = schema::validation_error(&function["parameters"], arguments) {
-                return Err(format!(
-                    "a call to {name} doesn't match its schema: {reason}; correct the call or the schema"
-                ));
+            if let Some(source) = schema::validation_error(&function["parameters"], arguments) {
+                return Err(ToolError::Schema {
+                    name: name.to_owned(),
+                    source,
+                });
             }
         }
         Ok(())

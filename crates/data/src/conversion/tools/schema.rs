@@ -4,44 +4,69 @@ use serde_json::{Map, Value};
 
 use crate::rows::shown;
 
-/// Returns an error message if the arguments violate the schema. Only types, enums, and required or
-/// unknown properties are checked.
-pub(super) fn validation_error(schema: &Value, arguments: &Map<String, Value>) -> Option<String> {
+/// How the arguments of a call violate its function's schema.
+#[derive(Debug, thiserror::Error)]
+pub enum SchemaViolation {
+    #[error("{0} is missing")]
+    Missing(String),
+    #[error("unknown property {name}; expected one of {}", .known.join(", "))]
+    Unknown { name: String, known: Vec<String> },
+    #[error("{name} is {}, {source}", shown(.value))]
+    InArgument {
+        name: String,
+        value: Box<Value>,
+        source: Box<Self>,
+    },
+    #[error("which is not one of {}", shown(.0))]
+    NotInEnum(Box<Value>),
+    #[error("which is not of type {}", .0.join(" or "))]
+    WrongType(Vec<String>),
+}
+
+/// Returns the first violation of the schema. Only types, enums, and required or unknown
+/// properties are checked.
+pub(super) fn validation_error(
+    schema: &Value,
+    arguments: &Map<String, Value>,
+) -> Option<SchemaViolation> {
     object(schema, arguments).or_else(|| {
         let mut arguments = arguments.iter();
         arguments.find_map(|(name, given)| {
-            let reason = value(&schema["properties"][name], given)?;
-            Some(format!("{name} is {}, {reason}", shown(given)))
+            let violation = value(&schema["properties"][name], given)?;
+            Some(SchemaViolation::InArgument {
+                name: name.clone(),
+                value: Box::new(given.clone()),
+                source: Box::new(violation),
+            })
         })
     })
 }
 
-/// Returns an error message if the object lacks a required property or has an unknown one.
-fn object(schema: &Value, fields: &Map<String, Value>) -> Option<String> {
+/// Returns a violation if the object lacks a required property or has an unknown one.
+fn object(schema: &Value, fields: &Map<String, Value>) -> Option<SchemaViolation> {
     let required = schema["required"].as_array().into_iter().flatten();
     let missing = required
         .filter_map(Value::as_str)
         .find(|name| !fields.contains_key(*name));
     if let Some(name) = missing {
-        return Some(format!("{name} is missing"));
+        return Some(SchemaViolation::Missing(name.to_owned()));
     }
     let known = schema["properties"].as_object()?;
     if schema["additionalProperties"] == true || schema["additionalProperties"].is_object() {
         return None;
     }
     let unknown = fields.keys().find(|name| !known.contains_key(*name))?;
-    let names: Vec<&str> = known.keys().map(String::as_str).collect();
-    Some(format!(
-        "unknown property {unknown}; expected one of {}",
-        names.join(", ")
-    ))
+    Some(SchemaViolation::Unknown {
+        name: unknown.clone(),
+        known: known.keys().cloned().collect(),
+    })
 }
 
-/// Returns an error message if the value violates the schema.
-fn value(schema: &Value, given: &Value) -> Option<String> {
+/// Returns the value's first violation of the schema.
+fn value(schema: &Value, given: &Value) -> Option<SchemaViolation> {
     if let Some(allowed) = schema["enum"].as_array() {
         let is_allowed = allowed.contains(given);
-        return (!is_allowed).then(|| format!("which is not one of {}", shown(&schema["enum"])));
+        return (!is_allowed).then(|| SchemaViolation::NotInEnum(Box::new(schema["enum"].clone())));
     }
     let types: Vec<&str> = match &schema["type"] {
         Value::String(name) => vec![name],
@@ -49,7 +74,8 @@ fn value(schema: &Value, given: &Value) -> Option<String> {
         _ => return None,
     };
     if !types.iter().any(|name| is_of_type(name, given)) {
-        return Some(format!("which is not of type {}", types.join(" or ")));
+        let types = types.into_iter().map(str::to_owned).collect();
+        return Some(SchemaViolation::WrongType(types));
     }
     match given {
         Value::Array(items) => items.iter().find_map(|item| value(&schema["items"], item)),

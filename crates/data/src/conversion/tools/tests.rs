@@ -20,7 +20,7 @@ fn unwrapped_tools() -> Value {
     functions.map(|tool| tool["function"].clone()).collect()
 }
 
-fn read(row: &Value) -> Result<ToolRow, String> {
+fn read(row: &Value) -> Result<ToolRow, ToolError> {
     ToolReader::default().read(row.as_object().unwrap(), ["question", "answer"])
 }
 
@@ -240,7 +240,8 @@ fn rows_with_calls_that_can_t_be_read_say_why() {
     let reader = ToolReader::detect(&[row.as_object().unwrap().clone()], &format).unwrap();
     let error = reader
         .read(row.as_object().unwrap(), ["messages"; 2])
-        .unwrap_err();
+        .unwrap_err()
+        .to_string();
     assert!(
         error.contains("has no name; add one, or leave it out"),
         "{error}"
@@ -340,11 +341,11 @@ fn a_bad_row_says_what_is_wrong_with_it() {
             "not one of [\"new\",\"best\"]",
         ),
     ] {
-        let error = row(function).unwrap_err();
+        let error = row(function).unwrap_err().to_string();
         assert!(error.contains(words), "{error}");
     }
     let cut = json!({"tools": "[{\"name\": \"pl", "query": "?", "answers": "[]"});
-    assert!(read(&cut).unwrap_err().contains("cut off"));
+    assert!(read(&cut).unwrap_err().to_string().contains("cut off"));
 }
 
 #[test]
@@ -355,7 +356,7 @@ fn a_correction_may_be_a_call_in_any_form() {
         r#"[{{"name": "dim", "parameters": {parameters}}}]"#
     ))
     .unwrap();
-    let reference = |answer: Value| tools.reference(&answer);
+    let reference = |answer: Value| tools.reference(&answer).map_err(|error| error.to_string());
     let call = r#"{"name":"dim","arguments":{"room":"hall"}}"#;
     for answer in [
         serde_json::json!("dim(room = 'hall')"),

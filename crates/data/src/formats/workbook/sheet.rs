@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use calamine::{Data, DataRef, Dimensions, Error, Reader as _, Sheets, XlsxError};
 
-use super::{Workbook, text};
+use super::{Workbook, error::WorkbookError, text};
 
 /// The most empty cells that the rows may have, once all of them have every column.
 const MAX_EMPTY_CELLS: usize = 50_000_000;
@@ -114,7 +114,7 @@ impl Sheet {
     }
 
     /// Returns the rows, each with a cell for every column that isn't empty throughout.
-    pub(super) fn into_rows(self) -> Result<Vec<SheetRow>, String> {
+    pub(super) fn into_rows(self) -> Result<Vec<SheetRow>, WorkbookError> {
         let columns: BTreeSet<u32> = self
             .cells
             .values()
@@ -123,12 +123,11 @@ impl Sheet {
             .collect();
         let filled: usize = self.cells.values().map(BTreeMap::len).sum();
         if self.cells.len() * columns.len() - filled > MAX_EMPTY_CELLS {
-            return Err(format!(
-                "the sheet has {} rows and {} columns, but only {filled} values; copy the table to a \
-                 sheet of its own",
-                self.cells.len(),
-                columns.len()
-            ));
+            return Err(WorkbookError::Sparse {
+                rows: self.cells.len(),
+                columns: columns.len(),
+                filled,
+            });
         }
         let mut rows = Vec::new();
         for (index, mut row) in self.cells {
