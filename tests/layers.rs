@@ -38,7 +38,7 @@ const LAYERS: [(Layer, &str); 5] = [
     ),
     (
         Layer::DeveloperTool,
-        "bench fuzz gpu-emulator proto-codegen test-support unoptimised-tests",
+        "bench fuzz gpu-emulator proto-codegen test-support",
     ),
 ];
 
@@ -203,20 +203,18 @@ fn the_coordinator_stays_small() {
     );
 }
 
-/// A crate with `test = false` or `autotests = false` could otherwise lose its tests silently.
+/// `cargo test -p CRATE` must run them, and `test = false` or `autotests = false` would silently leave
+/// them out.
 #[test]
-fn the_tests_of_every_crate_are_built() {
-    let packages = packages();
-    let targets = packages
-        .iter()
-        .flat_map(|package| package["targets"].as_array().unwrap());
+fn every_crate_builds_its_own_tests() {
     let source = |target: &Value| Path::new(target["src_path"].as_str().unwrap()).canonicalize();
-    let tested: BTreeSet<PathBuf> = targets
-        .filter(|target| target["test"] == true)
-        .map(|target| source(target).unwrap())
-        .collect();
+    for package in packages() {
+        let targets = package["targets"].as_array().unwrap().iter();
+        let tested: BTreeSet<PathBuf> = targets
+            .filter(|target| target["test"] == true)
+            .map(|target| source(target).unwrap())
+            .collect();
 
-    for package in &packages {
         let folder = Path::new(package["manifest_path"].as_str().unwrap()).with_file_name("");
         let mut roots = vec![folder.join("src/lib.rs"), folder.join("tests/main.rs")];
         for entry in fs::read_dir(folder.join("tests")).into_iter().flatten() {
@@ -226,7 +224,7 @@ fn the_tests_of_every_crate_are_built() {
         for root in roots.iter().filter_map(|root| root.canonicalize().ok()) {
             assert!(
                 tested.contains(&root),
-                "no test target builds {}",
+                "no test target of its own crate builds {}",
                 root.display()
             );
         }

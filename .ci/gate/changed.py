@@ -20,8 +20,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 BINARY = "tina"
-# This package builds tests whose sources are in other packages.
-UNOPTIMISED_TESTS = "tina-unoptimised-tests"
 
 # These decide how every package is built or linted.
 WORKSPACE_FILES = {"Cargo.toml", "Cargo.lock", "clippy.toml", ".cargo/config.toml"}
@@ -111,24 +109,16 @@ def is_within(path: str, folder: str) -> bool:
 
 def read_packages() -> dict[str, Package]:
     packages = {}
-    sources = {}
     for package in json.loads(output("cargo", "metadata", "--no-deps", "--format-version=1"))["packages"]:
         targets = set()
         for target in package["targets"]:
             kind = target["kind"][0]
             if target["test"]:
                 targets.add("--lib" if kind.endswith("lib") else f"--{kind}={target['name']}")
-            if package["name"] == UNOPTIMISED_TESTS:
-                sources[f"--test={target['name']}"] = Path(target["src_path"]).resolve().relative_to(ROOT).as_posix()
 
         folder = Path(package["manifest_path"]).parent.relative_to(ROOT).as_posix()
         dependencies = {dependency["name"] for dependency in package["dependencies"] if "path" in dependency}
         packages[package["name"]] = Package(folder, dependencies, targets)
-
-    for option, source in sources.items():
-        for package in packages.values():
-            if is_within(source, package.folder):
-                package.targets.add(option)
     return packages
 
 
@@ -200,11 +190,8 @@ def make_plan(paths: set[str], workspace: Workspace) -> Plan:
 
 
 def package_options(names: Iterable[str]) -> list[str]:
-    """Always selects the binary, because without it dependencies would get fewer features and be compiled again.
-
-    The package of unoptimised tests is selected too, so that cargo finds the targets that it builds for others.
-    """
-    return [f"--package={name}" for name in sorted({BINARY, UNOPTIMISED_TESTS, *names})]
+    """Always selects the binary, because without it dependencies would get fewer features and be compiled again."""
+    return [f"--package={name}" for name in sorted({BINARY, *names})]
 
 
 def target_options(plan: Plan, workspace: Workspace) -> list[str]:
@@ -215,17 +202,11 @@ def target_options(plan: Plan, workspace: Workspace) -> list[str]:
     return sorted(targets)
 
 
-def build_commands(plan: Plan, workspace: Workspace) -> list[list[str]]:
-    """`--lib` gets a command of its own, because it would also build the unit tests of a package with `test = false`."""
+def build_command(plan: Plan, workspace: Workspace) -> list[str] | None:
     targets = target_options(plan, workspace)
-    selections = []
-    if "--lib" in targets:
-        targets.remove("--lib")
-        libraries = [name for name in plan.packages if "--lib" in workspace.packages[name].targets]
-        selections.append([*package_options(libraries), "--lib"])
-    if targets:
-        selections.append([*package_options(plan.packages), *targets])
-    return [["cargo", "test", "--no-run", *selection] for selection in selections]
+    if not targets:
+        return None
+    return ["cargo", "test", "--no-run", *package_options(plan.packages), *targets]
 
 
 def step(*command: str, folder: Path = ROOT) -> None:
@@ -258,7 +239,7 @@ def run(plan: Plan, workspace: Workspace) -> None:
     if plan.has_rust_changes:
         selection = [*package_options(plan.packages), "--all-targets", "--all-features"]
         step("cargo", "clippy", *selection, "--", "-D", "warnings")
-    for build in build_commands(plan, workspace):
+    if build := build_command(plan, workspace):
         run_tests(build, plan)
 
     for script in plan.scripts:
@@ -272,7 +253,7 @@ def left_to_the_gate(plan: Plan, workspace: Workspace) -> list[str]:
     left = ["the slow tests, rustdoc, the doctests and the quickstart"]
     if ALL_TESTS not in plan.end_to_end:
         left.append("the other end-to-end tests")
-    dependents = workspace.with_dependents(plan.packages) - plan.packages - {UNOPTIMISED_TESTS}
+    dependents = workspace.with_dependents(plan.packages) - plan.packages
     if plan.has_rust_changes and dependents:
         left.append("the tests of dependent packages: " + ", ".join(sorted(dependents)))
     if scripts := [script for script in SCRIPTS if script not in plan.scripts]:

@@ -28,17 +28,11 @@ def test_an_edit_runs_the_tests_of_its_package_and_subject(workspace: Workspace)
     assert "tina-coordinator" in left and "tina-eval" in left and "tina-model" not in left
 
 
-def test_an_optimised_package_has_its_tests_built_by_another(workspace: Workspace) -> None:
+def test_one_command_builds_the_unit_and_integration_tests(workspace: Workspace) -> None:
     plan = make_plan({"crates/model/src/decoder.rs"}, workspace)
-    assert changed.target_options(plan, workspace) == ["--test=main", "--test=model_integration", "--test=model_unit"]
-    assert f"--package={changed.UNOPTIMISED_TESTS}" in changed.package_options(plan.packages)
-
-
-def test_the_unit_tests_of_an_optimised_package_are_built_once(workspace: Workspace) -> None:
-    plan = make_plan({"crates/verifier/src/lib.rs", "crates/reward/src/lib.rs"}, workspace)
-    libraries, others = changed.build_commands(plan, workspace)
-    assert {"--lib", "--package=tina-reward"} <= set(libraries) and "--package=tina-verifier" not in libraries
-    assert {"--package=tina-verifier", "--test=main", "--test=verifier_unit"} <= set(others) and "--lib" not in others
+    selection = ["--package=tina", "--package=tina-model", "--lib", "--test=main", "--test=model_integration"]
+    assert changed.build_command(plan, workspace) == ["cargo", "test", "--no-run", *selection]
+    assert changed.build_command(Plan(), workspace) is None
 
 
 def test_a_file_runs_the_tests_that_read_it(workspace: Workspace) -> None:

@@ -456,8 +456,7 @@ fn the_cuda_backend_passes_the_suite() -> Result<(), String> {
 /// Calls `test` with the name and the folder of each model of this kind in `make_models.py`.
 pub(crate) fn each_model(kind: &str, test: impl Fn(&str, &Path)) -> usize {
     let folder = tempfile::tempdir().unwrap();
-    let script =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/torch/tests/make_models.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../torch/tests/make_models.py");
     let output = Command::new(tina_base::device::python())
         .arg(script)
         .arg(folder.path())

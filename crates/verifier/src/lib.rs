@@ -33,10 +33,9 @@ pub fn hash(what: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// Returns a path in this crate's `tests` folder. It goes through the repository's root, because the
-/// package in `tests/unoptimised` builds the unit tests too.
+/// Returns a path in this crate's `tests` folder.
 #[cfg(test)]
 fn test_file(name: &str) -> std::path::PathBuf {
     let package = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
-    package.join("../../crates/verifier/tests").join(name)
+    package.join("tests").join(name)
 }
