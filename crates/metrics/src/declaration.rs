@@ -306,6 +306,13 @@ mod tests {
     }
 
     #[test]
+    fn a_fraction_may_exceed_1_only_by_rounding() {
+        let values = [-0.1, 0.0, 1.0 + f64::EPSILON, 1.1, f64::NAN];
+        let are_valid = values.map(|value| Range::ZeroToOne.contains(value));
+        assert_eq!(are_valid, [false, true, true, false, false]);
+    }
+
+    #[test]
     fn names_and_help_texts_are_derived() {
         let metric = Metric::SecondsForward;
         assert_eq!(metric.tracker_name(), "train/learner/seconds_forward");

@@ -41,16 +41,7 @@ pub fn comparable(evals: &[v1::EvalRecord]) -> &[v1::EvalRecord] {
 
 /// Returns the trained step with the best evaluation. Ties go to the later step.
 pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
-    best_among(comparable(evals))
-}
-
-/// Returns the best step among the superseded evaluations, for runs of earlier releases, which didn't
-/// record it.
-pub fn former_best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
-    best_among(&evals[..evals.len() - comparable(evals).len()])
-}
-
-fn best_among(evals: &[v1::EvalRecord]) -> Option<u64> {
+    let evals = comparable(evals);
     best_by(Measure::from_evals(evals), evals.iter())
 }
 

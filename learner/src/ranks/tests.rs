@@ -306,6 +306,7 @@ fn train(mut trainer: LearnerRun) -> StepResults {
             "recomputed sequences are counted once"
         );
         let metrics = without_timings(&result);
+        assert_eq!(metrics.get(Metric::GradNorm).is_none(), skipped);
         made.push((trainer.trainer.adapter_file().unwrap(), metrics));
     }
     made

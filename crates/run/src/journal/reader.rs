@@ -19,7 +19,7 @@ use tina_config::RunConfig;
 use tina_metrics::StepRecord;
 use tina_model_files::Dtype;
 use tina_proto::v1;
-use tina_results::{Completion, RewardValue, measure, outcome::Outcome, summary::former_best_step};
+use tina_results::{Completion, RewardValue, measure, outcome::Outcome};
 
 use super::{
     Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, groups::group_ids,
@@ -146,7 +146,9 @@ impl JournalReader {
     pub fn former_best_steps(&self) -> Result<Vec<u64>> {
         match self.meta("former_best")? {
             Some(json) => serde_json::from_str(&json).map_err(|error| self.damaged(error)),
-            None => Ok(Vec::from_iter(former_best_step(&self.evals()?))),
+            None => Ok(Vec::from_iter(upgrade::records::former_best_step(
+                &self.evals()?,
+            ))),
         }
     }
 

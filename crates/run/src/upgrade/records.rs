@@ -8,7 +8,8 @@ use tina_metrics::{Metric, StepRecord};
 use tina_proto::v1;
 use tina_results::{
     advice::notes::reward_mean,
-    summary::{best_step, comparable},
+    measure::Measure,
+    summary::{best_by, best_step, comparable},
 };
 use toml::{Table, Value};
 
@@ -174,8 +175,14 @@ pub(crate) fn evaluation(record: &mut v1::EvalRecord) {
     });
 }
 
+/// Returns the best step among the superseded evaluations, which earlier releases didn't record.
+pub(crate) fn former_best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
+    let superseded = &evals[..evals.len() - comparable(evals).len()];
+    best_by(Measure::from_evals(superseded), superseded.iter())
+}
+
 impl JournalReader {
-    /// Whether an evaluation that is still compared predates [`tina_results::measure::Measure`].
+    /// Whether an evaluation that is still compared predates [`Measure`].
     pub fn has_early_evaluations(&self) -> Result<bool, JournalError> {
         let stored = self.stored_evals()?;
         Ok(comparable(&stored).iter().any(is_early_evaluation))
@@ -201,10 +208,7 @@ fn lower_bound(eval: &v1::EvalRecord) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use tina_results::{
-        measure::{Measure, restate},
-        unscored::is_unscored_eval,
-    };
+    use tina_results::{measure::restate, unscored::is_unscored_eval};
 
     use super::*;
 
