@@ -126,9 +126,15 @@ fn a_latest_adapter_that_lags_behind_the_journal_is_used_with_a_warning() {
 
     for (name, key) in [("next", "lora.init_from"), ("student", "teacher.adapter")] {
         let adapter = format!("{key}=runs/r@latest");
-        let ended = bench
-            .up(name, &["--set", "run.steps=1", "--set", &adapter])
-            .finish();
+        let name = format!("--set=run.name={name}");
+        let ended = bench.run(&[
+            "up",
+            "run.toml",
+            &name,
+            "--set=run.steps=1",
+            "--set",
+            &adapter,
+        ]);
         let said = ended.stdout + &ended.stderr;
         assert!(said.contains("using runs/r@latest: step 1 of 4"), "{said}");
         assert!(said.contains("but the run has trained 4 steps"), "{said}");

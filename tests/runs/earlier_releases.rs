@@ -559,7 +559,10 @@ fn a_resumed_run_keeps_the_checkpoint_interval_that_was_its_default() {
         for steps in ["run.steps=5", "run.steps=6"] {
             let printed = stored.run(&[&resume[..], &[steps]].concat());
             assert_eq!(has_interval(), had_interval, "{release}");
-            assert!(!printed.contains("not taken from"), "{release}: {printed}");
+            assert!(
+                !printed.contains("checkpoint_every"),
+                "{release}: {printed}"
+            );
         }
         stored.run(&[&resume[..], &["learner.checkpoint_every={unset=true}"]].concat());
         assert!(!has_interval(), "{release}");

@@ -305,11 +305,8 @@ fn a_run_that_began_without_a_reward_keeps_the_stages_of_its_trained_steps() {
     let bench = Bench::new();
     write_config(&bench, "sft.steps = 2");
     up(&bench, "run.toml --set run.steps=2 --set eval.examples=0").summary();
-    up(
-        &bench,
-        "run.toml --resume --set eval.examples=4 --set run.steps=3",
-    )
-    .summary();
+    up(&bench, "run.toml --resume --set eval.examples=4").summary();
+    up(&bench, "run.toml --resume --set run.steps=3").summary();
 
     for (sft_steps, step) in [(4, 3), (1, 2)] {
         let resume = format!("run.toml --resume --set run.steps=4 --set sft.steps={sft_steps}");

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt as _, path::Path, process::Command};
 
 use serde_json::Value;
 use tina_data::{Dataset, EarlierExamples, PromptRenderer};
-use tina_model::{ModelSource, open_text};
+use tina_model::{ModelSource, TemplateDialect, open_text, open_text_in_dialect};
 use tina_prepare::load_config;
 use tina_run::folder::EXAMPLES_FILE;
 
@@ -195,8 +195,8 @@ fn a_run_whose_release_repaired_its_rows_keeps_them_when_it_reads_the_file_again
             setting,
         ];
         let config = load_config(&bench.path("old.toml"), &sets.map(str::to_owned)).unwrap();
-        let base_model =
-            open_text(&ModelSource::Folder(tests.join("stored/96bbb406/model"))).unwrap();
+        let source = ModelSource::Folder(tests.join("stored/96bbb406/model"));
+        let base_model = open_text_in_dialect(&source, TemplateDialect::Legacy).unwrap();
         let mut model = base_model.clone();
         let renderer = PromptRenderer::new(&config, &mut model).unwrap();
         let earlier = EarlierExamples {
@@ -207,7 +207,10 @@ fn a_run_whose_release_repaired_its_rows_keeps_them_when_it_reads_the_file_again
         let data = data.with_suites(&config, &base_model).unwrap();
 
         assert_eq!(data.suites_len(), 8);
-        for prompt in data.train().chain(data.eval_prompts(2)) {
+        for (at, prompt) in data.train().chain(data.eval_prompts(2)).enumerate() {
+            // A fork on other training data still has its parent's suites, which keep their repairs.
+            let is_of_suite = at >= data.train_len() + 2;
+            let is_repaired = is_repaired || (is_of_suite && config.data.repairs.is_empty());
             assert_eq!(
                 prompt.text.contains("\\neq1"),
                 is_repaired,
