@@ -405,3 +405,40 @@ def length(completions, **kwargs):
     assert_eq!(scores(&output), json!([3.0]));
     assert_eq!(scores(&run(&files, "", &input)), json!([1.0]));
 }
+
+#[test]
+fn a_restarted_process_loads_the_code_that_the_first_one_had() {
+    let code = r#"
+import os, pathlib, helper
+OWN = 1
+
+def compute_score(solution_str):
+    if solution_str == "edit":
+        for module in (__file__, helper.__file__):
+            path = pathlib.Path(module)
+            path.write_text(path.read_text().replace("= 1\n", "= 20\n"))
+        os._exit(1)
+    return OWN + helper.OTHER
+"#;
+    let files = [("reward.py", code), ("helper.py", "OTHER = 1\n")];
+    let output = run(&files, "slots = 1", &completions(&["a", "edit", "b"]));
+    assert_eq!(scores(&output), json!([2.0, null, 2.0]));
+}
+
+#[test]
+fn a_module_that_a_reward_writes_and_imports_is_read_again() {
+    let code = r#"
+import pathlib, sys
+sys.dont_write_bytecode = True
+
+def compute_score(solution_str):
+    pathlib.Path(__file__).with_name("solution.py").write_text(solution_str)
+    sys.modules.pop("solution", None)
+    sys.path_importer_cache.clear()
+    import solution
+    return solution.VALUE
+"#;
+    let input = completions(&["VALUE = 1", "VALUE = 2"]);
+    let output = run(&[("reward.py", code)], "slots = 1", &input);
+    assert_eq!(scores(&output), json!([1.0, 2.0]));
+}

@@ -38,7 +38,7 @@ use tina_run::{
 use tina_run_store::StoreUploader;
 use tina_scheduler::{Event, Scheduler, StopPolicy, StreamId};
 use tina_scoring::{
-    Controls, Scorer,
+    Controls, ProgramWatch, Scorer,
     advantage::AdvantageFunction,
     failures::{Failure, FailureTracker},
 };
@@ -130,6 +130,7 @@ pub(super) struct EventLoop {
     advantage_function: Option<AdvantageFunction>,
     exploration: Exploration,
     scoring_inputs: ScoringInputs,
+    program_watch: ProgramWatch,
     failures: FailureTracker,
     controls: Controls,
     tokenizer: Arc<Tokenizer>,

@@ -31,7 +31,7 @@ pub use self::{
     code::{SandboxCheckError, SandboxUnavailable},
     error::ScoringError,
     judge::{JudgeError, JudgeRequestError},
-    programs::ProgramDigests,
+    programs::{ProgramDigests, ProgramWatch},
     scorer::{
         CompletionToScore, Controls, DecodedCompletion, PromptedCompletion, RewardTotal, Scorer,
     },

@@ -14,7 +14,7 @@
 //! what they mean.
 //!
 //! `slots` keeps the processes running, `process` is one of them, and `response` parses its output.
-//! `clock` measures the timeouts, and `digests` notices when a program's files change.
+//! `clock` measures the timeouts, and `digests` and `watch` notice when a program's files change.
 
 mod clock;
 mod digests;
@@ -22,6 +22,7 @@ mod error;
 mod process;
 mod response;
 mod slots;
+mod watch;
 
 use std::{
     path::{Path, PathBuf},
@@ -39,6 +40,7 @@ pub use self::{
     digests::ProgramDigests,
     error::{BrokenProgram, ProgramError},
     response::ProgramResponse,
+    watch::ProgramWatch,
 };
 
 /// A reward gets this long to finish a cancelled request, because a new process would repeat its imports.

@@ -4,6 +4,7 @@
 //! - `call_function.py` imports the file, and calls its function for a run.
 //! - `reward_signature.py` tells how a callable wants to be called, and `reward_source.py` reads the
 //!   file's syntax tree.
+//! - `pinned_sources.py` gives a restarted process the code that the first one has loaded.
 //! - `list_rewards.py` describes the file for [`inspection`].
 
 pub mod inspection;
@@ -14,7 +15,8 @@ use tina_reward::{Python, RequestScope};
 
 const BOOTSTRAP: &str = include_str!("python/bootstrap_rewards.py");
 /// The names and sources of the modules, in the order of their imports.
-const MODULES: [[&str; 2]; 3] = [
+const MODULES: [[&str; 2]; 4] = [
+    ["pinned_sources", include_str!("python/pinned_sources.py")],
     ["reward_source", include_str!("python/reward_source.py")],
     [
         "reward_signature",

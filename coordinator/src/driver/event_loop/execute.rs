@@ -188,6 +188,9 @@ impl EventLoop {
         if !finished.is_empty() {
             self.write(JournalWrite::Rewards(finished));
         }
+        for warning in self.program_watch.take_warnings() {
+            self.reporter.warn(warning);
+        }
         self.tell_caller(event);
         self.save_run();
         self.consult_stop_policy(StopPolicy::after_step);

@@ -17,7 +17,8 @@ use tina_run::{
 use tina_run_store::{StoreUploader, UploadTask};
 use tina_scheduler::{Scheduler, StopPolicy};
 use tina_scoring::{
-    Controls, ProgramDigests, Scorer, advantage::AdvantageFunction, failures::FailureTracker,
+    Controls, ProgramDigests, ProgramWatch, Scorer, advantage::AdvantageFunction,
+    failures::FailureTracker,
 };
 use tina_trackers::{TrackerTasks, Trackers};
 use tokio::{
@@ -212,6 +213,7 @@ impl EventLoop {
             advantage_function: training.advantage_function,
             exploration: training.exploration,
             scoring_inputs: training.scoring_inputs,
+            program_watch: ProgramWatch::new(&config),
             failures: FailureTracker::default(),
             controls: Controls::default(),
             in_training: (0, Vec::new()),

@@ -68,7 +68,7 @@ fn entry_name(key: &str, path: &Path) -> String {
     format!("{name} ({key})")
 }
 
-fn digest(path: &Path) -> Option<String> {
+pub(super) fn digest(path: &Path) -> Option<String> {
     if fs::metadata(path).ok()?.len() > MAX_BYTES {
         return None;
     }

@@ -23,6 +23,7 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, TextIO
 
+from pinned_sources import pinned_imports, read_source
 from reward_signature import FINAL_ANSWER, VERL_ARGUMENTS, Signature
 from reward_source import Source
 
@@ -47,7 +48,7 @@ def load_module(path: Path) -> ModuleType:
     sys.path.insert(0, os.getcwd())
     sys.path.append(str(path.parents[package_depth]))
 
-    tree = ast.parse(path.read_bytes(), str(path))
+    tree = ast.parse(read_source(path), str(path))
     depth = max((node.level for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)), default=0)
     if depth > 0 and path.stem != "__init__":
         # Relative imports need the packages around the file.
@@ -433,7 +434,8 @@ def main() -> None:
 
     path = Path(keys["path"]).resolve()
     try:
-        function = RewardFunction(load_module(path), path, keys)
+        with pinned_imports(keys.get("pinned_sources")):
+            function = RewardFunction(load_module(path), path, keys)
     except FAILURES as error:
         print(file=responses, flush=True)
         # The file may need a service that is down, so the next request gets a new process.

@@ -9,6 +9,8 @@ import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from pinned_sources import read_source
+
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 # A string that a function searches for is little more than the marker, unlike the prompt of an LLM judge.
 MAX_EXTRA_CHARACTERS = 30
@@ -73,7 +75,7 @@ def reads_message_content(node: ast.AST) -> bool:
 
 class Source:
     def __init__(self, path: Path) -> None:
-        self.tree = ast.parse(path.read_bytes(), str(path))
+        self.tree = ast.parse(read_source(path), str(path))
         self.bindings = bindings(self.tree)
 
     def uses(self, name: str) -> set[str]:

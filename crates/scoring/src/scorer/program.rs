@@ -1,8 +1,12 @@
 //! The processes that compute an `external` or a `python` reward.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde_json::json;
+use tempfile::TempDir;
 use tina_config::RunConfig;
 use tina_reward::{Python, RequestScope, Reward, RewardKind, RewardScore};
 use tokio::sync::OnceCell;
@@ -23,12 +27,15 @@ pub(super) struct RewardProgram {
     configured_scope: Option<RequestScope>,
     /// For a `python` reward, this is empty until the function has been loaded.
     scope: OnceCell<RequestScope>,
+    /// The processes of a `python` reward keep the code that they share in this folder.
+    _pinned_sources: Option<TempDir>,
 }
 
 impl RewardProgram {
     /// Starts the program of a reward, if it has one. Its stderr goes to `log`.
     pub(super) fn start(config: &RunConfig, reward: &Reward, log: Option<PathBuf>) -> Option<Self> {
         let name = format!("reward {:?}", reward.name);
+        let mut pinned_sources = None;
         let (spec, configured_scope, scope) = match &reward.kind {
             RewardKind::External(program) => {
                 let spec = ProgramSpec {
@@ -45,7 +52,9 @@ impl RewardProgram {
                 (spec, Some(program.per), OnceCell::from(program.per))
             }
             RewardKind::Python(python) => {
-                let spec = python_spec(config, python, name, log);
+                pinned_sources = folder_for_sources(&name);
+                let folder = pinned_sources.as_ref().map(TempDir::path);
+                let spec = python_spec(config, python, name, log, folder);
                 (spec, python.per, OnceCell::new())
             }
             _ => return None,
@@ -56,6 +65,7 @@ impl RewardProgram {
             pool: ProgramPool::start(spec),
             configured_scope,
             scope,
+            _pinned_sources: pinned_sources,
         })
     }
 
@@ -99,15 +109,27 @@ pub(crate) fn start_timeout(seconds: Option<f64>) -> Duration {
     seconds.map_or(START_TIMEOUT, Duration::from_secs_f64)
 }
 
+fn folder_for_sources(program: &str) -> Option<TempDir> {
+    let folder = TempDir::with_prefix("tina-reward-");
+    if let Err(error) = &folder {
+        tracing::warn!(
+            "{program}: its code can't be copied to a temporary folder ({error}), so don't edit it during the run"
+        );
+    }
+    folder.ok()
+}
+
 fn python_spec(
     config: &RunConfig,
     python: &Python,
     name: String,
     log: Option<PathBuf>,
+    pinned_sources: Option<&Path>,
 ) -> ProgramSpec {
     let mut keys = python::keys(python);
     keys["question_field"] = json!(config.data.question_field);
     keys["steps"] = json!(config.run.steps);
+    keys["pinned_sources"] = json!(pinned_sources.and_then(Path::to_str));
 
     ProgramSpec {
         name,
