@@ -58,6 +58,21 @@ impl Line {
         Ok(row.transpose()?.map(Self))
     }
 
+    /// Gives a line of `tina run rollouts` the names of `tina reward`. Other lines are unchanged.
+    pub(crate) fn accept_rollout(mut self) -> Self {
+        let [Some(step), Some(group), Some(reference), Some(tokens)] =
+            ["step", "group", "reference", "completion_ids"].map(|name| self.get(name).cloned())
+        else {
+            return self;
+        };
+        // Groups are numbered within their step.
+        self.0
+            .insert("group".to_owned(), format!("{step}/{group}").into());
+        self.0.entry("gold").or_insert(reference);
+        self.0.entry("tokens").or_insert(tokens);
+        self
+    }
+
     pub(crate) fn get(&self, name: &str) -> Option<&Value> {
         self.0.get(name).filter(|value| !value.is_null())
     }

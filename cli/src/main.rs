@@ -154,6 +154,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Drive(_) => {}
         // `check`, `certs` and `token` log nothing.
         Command::Check(_) | Command::Certs(_) | Command::Token(_) => {}
+        Command::Run(run::RunCommand::Rescore(_)) => logging::warnings_to_stderr(),
         Command::Run(_) | Command::Verify(_) | Command::Completions(_) => {}
         _ => logging::warnings_to_stderr(),
     }

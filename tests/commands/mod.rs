@@ -8,6 +8,7 @@ mod grammar;
 mod improve;
 mod init;
 mod monitoring;
+mod rescore;
 mod reward;
 mod rollouts;
 mod sequences;

@@ -73,7 +73,7 @@ fn advantages_follow_from_the_exported_rewards() {
 }
 
 /// Ranks the answers in the order in which they are shown.
-fn rank_in_order(question: &str) -> (u16, String) {
+pub(super) fn rank_in_order(question: &str) -> (u16, String) {
     let numbers = (1..).take_while(|number| question.contains(&format!("\nAnswer {number}:")));
     let numbers = Vec::from_iter(numbers.map(|number| number.to_string()));
     (200, format!("Ranking: {}", numbers.join(" > ")))

@@ -29,7 +29,8 @@ use crate::{Failure, arguments, lines};
 /// token ids), "truncated" (true if it hit the token limit), "row" (the dataset row, for reward
 /// programs; default: the whole line), and "group". Lines with the same "group" are completions of
 /// one prompt, for rewards that compare them; without it, consecutive lines with the same reference
-/// answer and prompt form a group.
+/// answer and prompt form a group. The lines of `tina run rollouts` work too, but lack the dataset's
+/// rows; `tina run rescore` has those.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Config file of the run
@@ -65,6 +66,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         let Some(line) = lines::Line::read(&line?).map_err(|error| fail(error.into()))? else {
             continue;
         };
+        let line = line.accept_rollout();
         let read = || {
             Ok((
                 line.text("group")?,

@@ -4,6 +4,7 @@
 //!   [`records`] formats the lines of steps and evaluations.
 //! - [`help`] groups the commands of `tina --help`, and [`hints`] explains unknown commands and flags.
 
+pub(crate) mod bar;
 pub(crate) mod help;
 pub(crate) mod hints;
 pub(crate) mod progress;

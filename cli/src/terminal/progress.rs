@@ -12,10 +12,7 @@ use tina_metrics::wire;
 use tina_proto::v1;
 use tina_results::{measure::Measure, words};
 
-use crate::terminal::{records, step_line};
-
-/// The width of the progress bar, in characters.
-const WIDTH: u64 = 24;
+use crate::terminal::{bar, records, step_line};
 
 /// If the output isn't a terminal, a status line is printed whenever nothing has been printed for
 /// `SILENCE`.
@@ -100,11 +97,8 @@ impl Progress {
                 None => (status.step, status.steps),
                 Some(_) => (status.phase_done.into(), status.phase_total.into()),
             };
-            let done = WIDTH * position.min(length) / length.max(1);
-            let filled = "█".repeat(done as usize);
-            let empty = "░".repeat((WIDTH - done) as usize);
             let now = now(status).replace('\n', " ");
-            self.bar = Some(format!("{filled}{empty} {position}/{length} {now}"));
+            self.bar = Some(format!("{} {now}", bar::draw(position, length)));
         }
         self.print(lines.iter().map(|line| &**line));
     }

@@ -48,6 +48,7 @@ pub use dataset::{
     reward_scope::RewardScope,
     set::{
         Dataset,
+        finder::PromptFinder,
         stored::{EarlierExamples, ExampleSnapshot},
     },
     sft::{HELD_OUT_LOSS_EXAMPLES, ReplyWriter, SftSchedule, reference_message, sft_schedule},

@@ -8,6 +8,7 @@ use std::{
 
 use serde::Serialize;
 use tina_base::{GroupId, RoundId, SampleId};
+use tina_config::RunConfig;
 use tina_proto::v1;
 use tina_results::{Completion, RewardValue};
 
@@ -76,6 +77,11 @@ impl RolloutReader {
         self.steps_done
     }
 
+    /// Returns the config that `step` was trained with.
+    pub fn config_of(&self, step: u64) -> Option<&RunConfig> {
+        self.settings.config_of(step)
+    }
+
     /// The journal is opened for each step, because a snapshot that waits for a slow consumer would
     /// hold up a run that is training.
     pub fn step(&self, step: u64) -> Result<StepRollouts, RunError> {
@@ -136,7 +142,25 @@ pub struct StepRollouts {
     advantages: HashMap<SampleId, Option<f64>>,
 }
 
+/// The completions of one prompt of a step.
+pub struct RolloutGroup<'a> {
+    pub prompt: &'a PromptRow,
+    pub completions: &'a [Arc<Completion>],
+    /// This is false if dynamic sampling replaced the group.
+    pub is_in_batch: bool,
+}
+
 impl StepRollouts {
+    pub fn groups(&self) -> impl Iterator<Item = RolloutGroup<'_>> {
+        let completions = &self.completions;
+        let groups = completions.chunk_by(|one, next| one.id().group == next.id().group);
+        groups.map(|completions| RolloutGroup {
+            prompt: &self.prompts[&completions[0].id().group],
+            completions,
+            is_in_batch: self.advantages.contains_key(&completions[0].id()),
+        })
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = Rollout<'_>> {
         self.completions
             .iter()

@@ -33,7 +33,8 @@ pub use self::{
     judge::{JudgeError, JudgeRequestError},
     programs::{ProgramDigests, ProgramWatch},
     scorer::{
-        CompletionToScore, Controls, DecodedCompletion, PromptedCompletion, RewardTotal, Scorer,
+        CompletionToScore, Controls, DecodedCompletion, PromptedCompletion, RecordedGroup,
+        RewardTotal, Scorer,
     },
     test_check::{BrokenTests, TestCheck, TestCheckError, check_tests},
 };

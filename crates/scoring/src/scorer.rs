@@ -7,7 +7,8 @@
 //!    sampling replaced, [`Scorer::finish_replaced`] takes the place of steps 2 and 3.
 //!
 //! `configured` is a single reward, `program` runs its processes, and `input` is what they receive.
-//! `total` adds the rewards up, and `retry` computes a missing score again. `benchmark` replaces the
+//! `total` adds the rewards up, and `retry` computes a missing score again, and `rescore` a recorded step.
+//! `benchmark` replaces the
 //! rewards for the prompts of a benchmark.
 
 mod benchmark;
@@ -16,6 +17,7 @@ mod configured;
 mod groups;
 mod input;
 mod program;
+mod rescore;
 mod retry;
 mod total;
 mod whole_step;
@@ -31,6 +33,7 @@ pub(crate) use self::program::start_timeout;
 use self::{configured::ConfiguredReward, program::RewardProgram};
 pub use self::{
     input::{CompletionToScore, DecodedCompletion},
+    rescore::RecordedGroup,
     retry::{Controls, PromptedCompletion},
     total::RewardTotal,
 };

@@ -7,6 +7,7 @@
 //! A run keeps the result of the first step (`stored`) for as long as its inputs stay the same
 //! (`preparation`).
 
+pub(crate) mod finder;
 mod preparation;
 mod split;
 pub(crate) mod stored;

@@ -1,0 +1,201 @@
+//! Scores a run's stored completions with its rewards as they are now, and finds the first step that
+//! those would have trained differently. Nothing is sampled, and one step is in memory at a time.
+
+mod report;
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use tina_config::RunConfig;
+use tina_data::{DataError, Dataset, ProgressCallback, PromptFinder, PromptRenderer};
+use tina_model::Tokenizer;
+use tina_results::{Comparison, Group};
+use tina_reward::RewardKind;
+use tina_run::{
+    open::{Overrides, Run, RunError},
+    rollouts::{RolloutReader, StepRollouts},
+};
+use tina_scoring::{RecordedGroup, Scorer, ScoringError};
+
+use self::report::Comparisons;
+pub use self::report::{ChangedCompletion, RescoreReport, StepChange};
+
+#[derive(Debug, thiserror::Error)]
+pub enum RescoreError {
+    #[error(
+        "{0}: its environment computes the reward while it plays, so stored episodes can't be scored again"
+    )]
+    Environment(PathBuf),
+    #[error("{0}: its rewards are functions of a tina_rl script, which only that script can call")]
+    Script(PathBuf),
+    #[error("{0}: no finished step has sampled completions, so there is nothing to score again")]
+    NoCompletions(PathBuf),
+    #[error(
+        "{0}: the dataset no longer has the prompts that the run was trained on; restore it, and its prompt format"
+    )]
+    OtherExamples(PathBuf),
+    #[error("reward {name:?} fails on every completion of step {step}: {reason}")]
+    BrokenReward {
+        name: Arc<str>,
+        step: u64,
+        reason: String,
+    },
+    #[error(transparent)]
+    Run(#[from] RunError),
+    #[error(transparent)]
+    Data(#[from] DataError),
+    #[error(transparent)]
+    Scoring(#[from] ScoringError),
+}
+
+/// A run that is ready to be scored again.
+pub struct Rescoring {
+    folder: PathBuf,
+    config: RunConfig,
+    tokenizer: Arc<Tokenizer>,
+    data: Dataset,
+    rollouts: RolloutReader,
+}
+
+impl Rescoring {
+    /// `sets` override the config that the run last started with. This blocks.
+    pub fn open(
+        folder: &Path,
+        sets: &[String],
+        note: &ProgressCallback<'_>,
+    ) -> Result<Self, RescoreError> {
+        let run = Run::open(folder, Overrides { model: None, sets })?;
+        let config = run.config().clone();
+        if config.has_environment() {
+            return Err(RescoreError::Environment(folder.to_owned()));
+        }
+        let mut kinds = config.reward.iter().map(|reward| &reward.kind);
+        if kinds.any(|kind| matches!(kind, RewardKind::Caller(_))) {
+            return Err(RescoreError::Script(folder.to_owned()));
+        }
+
+        let mut text = run.open_text(note)?;
+        let data = run.dataset(&PromptRenderer::new(&config, &mut text)?, note)?;
+        Ok(Self {
+            folder: folder.to_owned(),
+            config,
+            tokenizer: Arc::new(text.tokenizer),
+            data,
+            rollouts: RolloutReader::open(folder)?,
+        })
+    }
+
+    pub fn config(&self) -> &RunConfig {
+        &self.config
+    }
+
+    pub fn steps(&self) -> u64 {
+        self.rollouts.steps_done()
+    }
+
+    /// Calls `on_step` with each step that it has finished.
+    pub async fn run(&self, mut on_step: impl FnMut(u64)) -> Result<RescoreReport, RescoreError> {
+        let scorer = Scorer::start(&self.config, None, None);
+        scorer.load_functions().await?;
+        let finder = PromptFinder::new(&self.data);
+
+        let mut report = RescoreReport::default();
+        for step in 1..=self.steps() {
+            match with_prompts(&self.rollouts.step(step)?, &finder) {
+                None => report.skipped_steps.push(step),
+                // SFT on a dataset's answers samples nothing.
+                Some(groups) if groups.is_empty() => {}
+                Some(groups) => self.add_step(&mut report, &scorer, step, &groups).await?,
+            }
+            on_step(step);
+        }
+
+        if report.steps.is_empty() {
+            let folder = self.folder.clone();
+            return Err(if report.skipped_steps.is_empty() {
+                RescoreError::NoCompletions(folder)
+            } else {
+                RescoreError::OtherExamples(folder)
+            });
+        }
+        report.judge_usd = scorer.judge_usd();
+        Ok(report)
+    }
+
+    async fn add_step(
+        &self,
+        report: &mut RescoreReport,
+        scorer: &Scorer,
+        step: u64,
+        recorded: &[RecordedGroup],
+    ) -> Result<(), RescoreError> {
+        let trained = self.rollouts.config_of(step).unwrap_or(&self.config);
+        let kept = kept_rewards(&self.config, trained);
+        let names = kept.iter().map(|at| self.config.reward[*at].name.clone());
+        report.kept_rewards.extend(names);
+
+        let rescored = scorer
+            .rescore(self.tokenizer.clone(), recorded, &kept)
+            .await?;
+        // A later step may consist only of completions that a reward has always failed on.
+        if report.steps.is_empty() {
+            check_for_broken_reward(step, &rescored)?;
+        }
+
+        let comparisons = Comparisons {
+            recorded: Comparison::new(trained),
+            rescored: Comparison::new(&self.config),
+        };
+        report.add_step(step, recorded, &rescored, &comparisons);
+        Ok(())
+    }
+}
+
+/// Returns `None` if the dataset lacks one of the step's prompts.
+fn with_prompts(step: &StepRollouts, finder: &PromptFinder<'_>) -> Option<Vec<RecordedGroup>> {
+    let mut groups = Vec::new();
+    for group in step.groups() {
+        groups.push(RecordedGroup {
+            prompt: finder.find(&group.prompt.example_id, &group.prompt.tokens)?,
+            completions: group.completions.to_vec(),
+            is_in_batch: group.is_in_batch,
+        });
+    }
+    Some(groups)
+}
+
+/// Judges and sandboxed tests are expensive, and may not repeat their scores. So they are only run
+/// again if their settings have changed. Any other reward's code may have been edited.
+fn kept_rewards(config: &RunConfig, trained: &RunConfig) -> BTreeSet<usize> {
+    let mut kept = BTreeSet::new();
+    for (at, reward) in config.reward.iter().enumerate() {
+        let is_expensive = matches!(reward.kind, RewardKind::LlmJudge(_) | RewardKind::Code(_));
+        let mut earlier = trained.reward.iter();
+        let is_unchanged = earlier.any(|earlier| {
+            let mut reweighted = earlier.clone();
+            reweighted.weight = reward.weight;
+            reweighted == *reward
+        });
+        if is_expensive && is_unchanged {
+            kept.insert(at);
+        }
+    }
+    kept
+}
+
+fn check_for_broken_reward(step: u64, groups: &[Group]) -> Result<(), RescoreError> {
+    let values = || groups.iter().flatten().flat_map(|one| &one.rewards);
+    for error in values().filter(|value| value.is_error) {
+        if !values().any(|other| other.name == error.name && other.value.is_some()) {
+            return Err(RescoreError::BrokenReward {
+                name: error.name.clone(),
+                step,
+                reason: error.reason.clone().unwrap_or_default(),
+            });
+        }
+    }
+    Ok(())
+}
