@@ -161,3 +161,21 @@ fn formats_are_compared_with_the_models_tokens_and_own_template() {
         assert_eq!(warnings.is_empty(), expected.is_empty(), "{case}");
     }
 }
+
+#[test]
+fn the_error_for_a_list_of_tables_shows_its_syntax() {
+    let bench = Bench::new();
+    for (set, remedy) in [
+        (
+            "rollout.workers=4",
+            "rollout.workers = [{ device = ... }, ...]",
+        ),
+        (
+            "reward={kind='accuracy'}",
+            "Write [[reward]] above each one",
+        ),
+    ] {
+        let ended = bench.run(&["check", "run.toml", "--set=run.name=a", "--set", set]);
+        assert!(ended.stderr.contains(remedy), "{}", ended.stderr);
+    }
+}

@@ -10,6 +10,11 @@ pub trait FromNode: Sized {
     /// Describes the type for the documentation of config keys. The snapshots in
     /// `tests/compatibility` contain this wording.
     fn kind() -> String;
+
+    /// Shows the beginning of an inline table, if the value is a table.
+    fn example_table() -> Option<String> {
+        None
+    }
     /// Describes the type for error messages.
     fn expected() -> String {
         Self::kind()
@@ -22,15 +27,31 @@ pub trait FromNode: Sized {
 
 /// Reports that a value has the wrong type for its key.
 pub fn mistyped<T: FromNode>(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<T> {
-    let found = match &node.tree {
+    let message = format!("expected {}, found {}", T::expected(), describe(node));
+    reader.report_error(path, Some(node.place), message);
+    None
+}
+
+/// TOML's syntax for a list of tables is hard to guess, so the error shows it.
+fn not_a_list<T: FromNode>(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Vec<T>> {
+    let Some(example) = T::example_table() else {
+        return mistyped(node, path, reader);
+    };
+    let message = format!(
+        "expected a list of tables, found {}. Write [[{path}]] above each one, or {path} = [{example}, ...]",
+        describe(node)
+    );
+    reader.report_error(path, Some(node.place), message);
+    None
+}
+
+fn describe(node: &Node) -> String {
+    match &node.tree {
         Tree::Text(text) if text.chars().count() <= 60 => format!("text ({text:?})"),
         Tree::Integer(number) => number.to_string(),
         Tree::Float(number) => number.to_string(),
         other => other.kind().to_owned(),
-    };
-    let message = format!("expected {}, found {found}", T::expected());
-    reader.report_error(path, Some(node.place), message);
-    None
+    }
 }
 
 impl FromNode for String {
@@ -134,7 +155,7 @@ impl<T: FromNode> FromNode for Vec<T> {
     }
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let Tree::Array(items) = &node.tree else {
-            return mistyped(node, path, reader);
+            return not_a_list::<T>(node, path, reader);
         };
         // Continue after an invalid list item, so that all invalid items are reported together.
         let read: Vec<Option<T>> = items
@@ -153,6 +174,9 @@ impl<T: FromNode> FromNode for Vec<T> {
 impl<T: Section> FromNode for T {
     fn kind() -> String {
         format!("a table of {}", T::KEYS.join(", "))
+    }
+    fn example_table() -> Option<String> {
+        Some(format!("{{ {} = ... }}", T::KEYS.first()?))
     }
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         T::from_node(Some(node), path, reader)

@@ -189,6 +189,10 @@ impl FromNode for Reward {
         "a table with a kind".to_owned()
     }
 
+    fn example_table() -> Option<String> {
+        Some("{ kind = ... }".to_owned())
+    }
+
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let entries = reader.open(node, path);
         let common = Common::from_entries(entries, path, reader)?;
