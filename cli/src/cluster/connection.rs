@@ -22,7 +22,8 @@ use tokio::time::Instant;
 
 use crate::{Failure, arguments::run_folder};
 
-/// How long a learner or rollout worker started with `--run` waits for the coordinator to write its
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long, by default, a learner or rollout worker started with `--run` waits for the coordinator to write its
 /// address file, and how often it checks for the file.
 const RUN_DEADLINE: Duration = Duration::from_secs(600);
 const RUN_INTERVAL: Duration = Duration::from_secs(1);
@@ -112,14 +113,20 @@ impl Port {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Reconnect {
-    /// Exit after this many seconds without a connection, at the start or after losing it
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
-    reconnect_timeout: u32,
+    /// Exit after this many seconds without a connection, at the start or after losing it [default: 120, and 600 until
+    /// the folder of --run has an address]
+    #[arg(long, value_name = "SECONDS")]
+    reconnect_timeout: Option<u32>,
 }
 
 impl Reconnect {
     pub(crate) fn timeout(&self) -> Duration {
-        Duration::from_secs(self.reconnect_timeout.into())
+        self.timeout_or(RECONNECT_TIMEOUT)
+    }
+
+    fn timeout_or(&self, default: Duration) -> Duration {
+        let seconds = self.reconnect_timeout.map(u64::from);
+        seconds.map_or(default, Duration::from_secs)
     }
 }
 
@@ -166,7 +173,7 @@ impl Join {
         if attempt::coordinator_address(&run_folder(&run)).is_none() {
             tracing::info!("waiting for a coordinator in {}", run.display());
         }
-        let until = Instant::now() + RUN_DEADLINE;
+        let until = Instant::now() + self.reconnect.timeout_or(RUN_DEADLINE);
         let mut options = loop {
             match options_for_run(&run_folder(&run), &self.credentials, role) {
                 Err(_) if Instant::now() < until => tokio::time::sleep(RUN_INTERVAL).await,
