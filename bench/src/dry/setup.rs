@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::json;
 use tempfile::TempDir;
-use tina_config::{AdapterTransport, RunConfig, overrides_with_device};
+use tina_config::{AdapterTransport, RunConfig, overrides_with_devices};
 use tina_eval::resources::{PCIE_BANDWIDTH, assumed_distribution, gpus};
 use tina_gpu_emulator::dry::{self, Settings};
 use tina_model::{DeviceName, GpuSpeed, gpu_plan::CONTEXT};
@@ -62,7 +62,7 @@ impl<'a> Setup<'a> {
         let mut sets = args.sets.clone();
         let mut given = load_config(&args.config, &sets)?;
         if gpus(&given).is_empty() {
-            sets = overrides_with_device(Some(DeviceName::Cuda(0)), &sets);
+            sets = overrides_with_devices(&[DeviceName::Cuda(0)], &sets);
             given = load_config(&args.config, &sets)?;
         }
         check_supported(&given, args)?;

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_config::{RunConfig, overrides_with_device};
+use tina_config::{RunConfig, overrides_with_devices};
 use tina_data::suites::SuiteFinder;
 use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
@@ -31,9 +31,10 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Device of the run: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
-    #[arg(long)]
-    device: Option<DeviceName>,
+    /// Devices of the run: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, or several, such as cuda:0,cuda:1.
+    /// Sets learner.device and rollout.workers, and for several GPUs learner.ranks
+    #[arg(long = "device", value_name = "DEVICE", value_delimiter = ',')]
+    devices: Vec<DeviceName>,
     /// Print only the resolved config, as one JSON object
     #[arg(long, conflicts_with_all = ["keys", "gpu", "prompt_tokens", "completion_tokens"])]
     json: bool,
@@ -63,7 +64,7 @@ pub(crate) struct Args {
 
 impl Args {
     fn overrides(&self) -> Vec<String> {
-        overrides_with_device(self.device, &self.sets)
+        overrides_with_devices(&self.devices, &self.sets)
     }
 
     fn resolve(&self, path: &Path) -> Result<RunConfig, Failure> {

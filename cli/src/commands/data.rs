@@ -5,7 +5,7 @@ use std::{fmt, path::PathBuf};
 use serde::Serialize;
 use tina_base::device::DeviceName;
 use tina_chat::ReplyCheck;
-use tina_config::{RunConfig, overrides_with_device};
+use tina_config::{RunConfig, overrides_with_devices};
 use tina_data::{DataReport, Dataset, PromptRenderer, ReferenceReport, SourceReport, WINDOWS_NOTE};
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_prepare::load_config;
@@ -26,9 +26,10 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. data.max_prompt_tokens=256
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Device of the run: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
-    #[arg(long)]
-    device: Option<DeviceName>,
+    /// Devices of the run: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, or several, such as cuda:0,cuda:1.
+    /// Sets learner.device and rollout.workers, and for several GPUs learner.ranks
+    #[arg(long = "device", value_name = "DEVICE", value_delimiter = ',')]
+    devices: Vec<DeviceName>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -88,7 +89,7 @@ pub(super) struct RenderedPrompt {
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let mut config = load_config(
         &args.config,
-        &overrides_with_device(args.device, &args.sets),
+        &overrides_with_devices(&args.devices, &args.sets),
     )?;
     let source: ModelSource = config.model.source.parse()?;
     let mut text = tina_model::open_text(&source)?;

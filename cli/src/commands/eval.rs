@@ -6,7 +6,7 @@ use std::{
 };
 
 use tina_base::{device::DeviceName, shell, threads};
-use tina_config::{AdapterName, PromptStyle, RunConfig, overrides_with_device};
+use tina_config::{AdapterName, PromptStyle, RunConfig, overrides_with_devices};
 use tina_data::{
     suites::{HELD_OUT, names_benchmark},
     synthetic::Price,
@@ -111,9 +111,10 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Sample on this device: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
-    #[arg(long)]
-    device: Option<DeviceName>,
+    /// Sample on these devices: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, or several, such as cuda:0,cuda:1.
+    /// Sets learner.device and rollout.workers, and for several GPUs learner.ranks
+    #[arg(long = "device", value_name = "DEVICE", value_delimiter = ',')]
+    devices: Vec<DeviceName>,
     /// Print only the report, as one JSON object
     #[arg(long)]
     json: bool,
@@ -156,7 +157,7 @@ impl AgainstArgs {
 
 /// Returns the config of the argument, and the run if the argument is one.
 fn load(args: &Args, folder: PathBuf) -> Result<(RunConfig, Option<RunArgument>), Failure> {
-    let sets = overrides_with_device(args.device, &args.sets);
+    let sets = overrides_with_devices(&args.devices, &args.sets);
     let model = args.model.clone();
     if !Run::exists(&folder) && !args.config.is_dir() {
         if model.is_some() {

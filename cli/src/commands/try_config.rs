@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::Serialize;
-use tina_base::device::DeviceName;
-use tina_config::overrides_with_device;
+use tina_base::{device::DeviceName, shell};
+use tina_config::overrides_with_devices;
 use tina_detect::instruction::capitalized;
 use tina_eval::{Advice, Trial, TrialCompletion, TrialOptions, try_out};
 use tina_prepare::load_config;
@@ -36,9 +36,10 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. sampling.max_tokens=64
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Sample on this device: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
-    #[arg(long)]
-    device: Option<DeviceName>,
+    /// Sample on these devices: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, or several, such as cuda:0,cuda:1.
+    /// Sets learner.device and rollout.workers, and for several GPUs learner.ranks
+    #[arg(long = "device", value_name = "DEVICE", value_delimiter = ',')]
+    devices: Vec<DeviceName>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -83,7 +84,7 @@ struct ShownCompletion {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let sets = overrides_with_device(args.device, &args.sets);
+    let sets = overrides_with_devices(&args.devices, &args.sets);
     let config = load_config(&args.config, &sets)?;
     if config.has_environment() {
         let name = args.config.display();
@@ -304,10 +305,23 @@ fn test_check(check: &TestCheck) -> String {
 }
 
 /// Formats the advice, with a command that applies it.
+/// Repeats the config with its overrides, so that a suggested command has the settings that were tried.
+fn config_arguments(args: &Args) -> String {
+    let mut text = shell::argument(&args.config.to_string_lossy());
+    if !args.devices.is_empty() {
+        let devices = Vec::from_iter(args.devices.iter().map(DeviceName::to_string));
+        text += &format!(" --device {}", devices.join(","));
+    }
+    for set in &args.sets {
+        text += &format!(" --set {}", shell::argument(set));
+    }
+    text
+}
+
 fn advice(advice: &Advice, args: &Args) -> String {
     let Advice { key, value, reason } = advice;
     let reason = capitalized(reason);
-    let config = args.config.display();
+    let config = config_arguments(args);
     match (key, value) {
         (Some(key), Some(value)) => {
             // Changing a `data` or `sampling` key changes the initial completions, so `tina

@@ -6,7 +6,7 @@ mod summary;
 use std::path::PathBuf;
 
 use tina_base::{Role, device::DeviceName};
-use tina_config::{RunConfig, RunLimit, Settings, overrides_with_device};
+use tina_config::{RunConfig, RunLimit, Settings, overrides_with_devices};
 use tina_coordinator::{CoordinatorError, CoordinatorOptions};
 use tina_prepare::{StartFrom, StartOptions, locate_config, resolve_settings};
 use tina_results::words;
@@ -29,9 +29,10 @@ pub(crate) struct RunArgs {
     /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Train and sample on this device: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
-    #[arg(long)]
-    device: Option<DeviceName>,
+    /// Train and sample on these devices: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, or several, such as cuda:0,cuda:1.
+    /// Sets learner.device and rollout.workers, and for several GPUs learner.ranks
+    #[arg(long = "device", value_name = "DEVICE", value_delimiter = ',')]
+    devices: Vec<DeviceName>,
     /// Resume the existing run of this name
     #[arg(long)]
     resume: bool,
@@ -74,7 +75,7 @@ pub(super) enum Processes {
 impl RunArgs {
     /// Returns the config overrides of `--device`, `--set` and `--join-file`, in that order.
     fn sets(&self) -> Result<Vec<String>, Failure> {
-        let mut sets = overrides_with_device(self.device, &self.sets);
+        let mut sets = overrides_with_devices(&self.devices, &self.sets);
         if let Some(path) = &self.join_file {
             JoinFile::check_destination(path)?;
             let config = locate_config(&self.config, &sets)?;

@@ -62,7 +62,7 @@ pub use aliases::{Spelling, documented_key, stored_key};
 pub use changes::{FILE_KEYS, SettingChange, change_rule};
 pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
-pub use device_overrides::overrides_with_device;
+pub use device_overrides::overrides_with_devices;
 pub use differences::differing_settings;
 use files::ConfigFiles;
 pub use limit::RunLimit;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tina_base::{device::DeviceName, shell, threads};
-use tina_config::{RunConfig, Settings, overrides_with_device};
+use tina_config::{RunConfig, Settings, overrides_with_devices};
 use tina_model::Gpu;
 use tina_prepare::{Preflight, StartFrom, load_config, preflight, resolve_settings};
 use tina_reward::RewardKind;
@@ -130,7 +130,7 @@ impl Plan {
                     &shared[..],
                     &planned.sets,
                     &[text_set("run.name", &planned.name)],
-                    &overrides_with_device(devices[0], &[]),
+                    &overrides_with_devices(devices[0].as_slice(), &[]),
                 ]
                 .concat();
                 let in_member = |error| member_error(&folder, &planned.name, error);

@@ -11,7 +11,7 @@ use std::{
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::{Pid, Signal, kill_process};
 use tina_base::{atomic_file::replace_file, device::DeviceName, shell, threads};
-use tina_config::{RunConfig, overrides_with_device};
+use tina_config::{RunConfig, overrides_with_devices};
 use tina_prepare::InputDigests;
 use tina_run::{
     StopRequests,
@@ -155,7 +155,7 @@ fn command(
     if !starts_anew(&member.given)? {
         command.arg("--resume-or-start");
     }
-    for set in overrides_with_device(device, &[]) {
+    for set in overrides_with_devices(device.as_slice(), &[]) {
         command.arg("--set").arg(set);
     }
     let output = File::options().create(true).append(true).open(log);
