@@ -143,6 +143,34 @@ fn a_live_run_that_cant_be_reached_is_not_shown_as_ended() {
     );
 }
 
+#[test]
+fn a_watcher_gets_every_event_once_and_in_order() {
+    let bench = Bench::new();
+    let mut up = idle_coordinator(&bench, "r", &[]);
+    let worker = bench.join(&mut up, "rollout-worker", 1);
+    up.wait_for("a worker", |status| !status.workers.is_empty());
+    let watcher = watch(&bench, "r", &[]);
+
+    worker.signal("KILL");
+    up.wait_for("its loss", |status| status.events.len() > 1);
+    bench.run(&["control", "stop", "r"]);
+
+    let mut events = Vec::new();
+    for line in watcher.finish().stdout.lines() {
+        let status: Value = line.parse().unwrap();
+        events.extend(status["events"].as_array().unwrap().clone());
+    }
+    let numbers = events.iter().map(|event| event["number"].as_u64().unwrap());
+    assert!(numbers.eq(1..=events.len() as u64), "{events:?}");
+    let mut texts = events.iter().map(|event| event["text"].as_str().unwrap());
+    for words in ["joined", "was lost", "stop ordered"] {
+        assert!(
+            texts.any(|text| text.contains(words)),
+            "{words}: {events:?}"
+        );
+    }
+}
+
 /// Starts `tina status --watch --json`, and waits for its first line.
 fn watch(bench: &Bench, name: &str, more: &[&str]) -> Watcher {
     let output = tempfile::NamedTempFile::new_in(bench.path("")).unwrap();

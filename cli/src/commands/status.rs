@@ -1,5 +1,6 @@
 //! `tina status`: prints a run's progress and the state of its cluster.
 
+mod events;
 mod list;
 pub(crate) mod text;
 mod watch;

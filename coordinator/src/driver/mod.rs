@@ -21,6 +21,7 @@ mod batch;
 pub mod caller;
 mod end_record;
 mod episodes;
+mod event_log;
 mod event_loop;
 mod events;
 pub(crate) mod launch;

@@ -36,7 +36,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RunEvent, RunSummary};
+use super::{RunEvent, RunSummary, event_log::EventLog};
 use crate::services::Shared;
 
 /// How often the status is reported while phase and step stay the same.
@@ -63,6 +63,7 @@ pub(super) struct Reporter {
     selected_step: Option<u64>,
     /// The most recent warnings, oldest first.
     warnings: Vec<String>,
+    event_log: EventLog,
     /// When this process started to work on the run.
     started: Instant,
     /// The run's cumulative counters: the times from before this process resumed the run, and the
@@ -94,6 +95,7 @@ impl Reporter {
     ) -> Self {
         Self {
             warnings: messages::warnings(shared.spec.run_dir.as_ref()),
+            event_log: EventLog::default(),
             config,
             scorer,
             shared,
@@ -150,11 +152,25 @@ impl Reporter {
         if self.warnings.len() > messages::SHOWN_WARNINGS {
             self.warnings.remove(0);
         }
+        self.event_log.add(v1::StatusEvent {
+            is_warning: true,
+            ..self.status_event(text)
+        });
+    }
+
+    fn status_event(&self, text: &str) -> v1::StatusEvent {
+        v1::StatusEvent {
+            step: self.tail.last().map_or(0, |record| record.step),
+            elapsed_seconds: self.counters.elapsed_seconds + self.now().as_secs_f64(),
+            text: text.to_owned(),
+            ..v1::StatusEvent::default()
+        }
     }
 
     /// Prints and logs a change in cluster membership, or an order.
-    pub(super) fn announce(&self, text: String) {
+    pub(super) fn announce(&mut self, text: String) {
         tracing::info!("{text}");
+        self.event_log.add(self.status_event(&text));
         self.send(RunEvent::Note(text));
     }
 
@@ -346,6 +362,7 @@ impl Reporter {
             run_dir: self.shared.spec.run_dir.clone(),
             remaining_seconds: remaining.min(left).max(0.0),
             warnings: self.warnings.clone(),
+            events: self.event_log.to_vec(),
             ..snapshot
         };
         if let Some(reason) = &self.end {

@@ -106,8 +106,12 @@ fn summary(status: &RunStatus) -> v1::StatusSummary {
     summary
 }
 
-/// Sends a report at every change of phase or step and at every `interval`, until the run is saved
-/// or the client has gone.
+fn newest_event(status: &RunStatus) -> u64 {
+    status.events.last().map_or(0, |event| event.number)
+}
+
+/// Sends a report at every event, change of phase or step, and `interval`, until the run is saved or
+/// the client has gone.
 async fn send_reports(
     mut status: watch::Receiver<Arc<RunStatus>>,
     mut end: watch::Receiver<Option<EndReason>>,
@@ -115,18 +119,24 @@ async fn send_reports(
     request: StatusRequest,
     reports: &mpsc::Sender<Result<RunStatus, Status>>,
 ) {
+    let mut sent_event = 0;
     let mut last = loop {
         let report = status.borrow_and_update().clone();
-        if reports.send(Ok(reply(&report, request))).await.is_err() {
+        let mut message = reply(&report, request);
+        message.events.retain(|event| event.number > sent_event);
+        sent_event = newest_event(&report);
+        if reports.send(Ok(message)).await.is_err() {
             return;
         }
-        let at = (report.phase, report.step);
-        let changed = status.wait_for(|now| (now.phase, now.step) != at);
+
+        let at = (report.phase, report.step, sent_event);
+        let changed = status.wait_for(|now| (now.phase, now.step, newest_event(now)) != at);
         // The channel closes with the event loop.
         if matches!(timeout(interval, changed).await, Ok(Err(_))) {
             break reply(&report, request);
         }
     };
+    last.events.clear();
 
     let _ = end.wait_for(Option::is_some).await;
     let Some(reason) = end.borrow().clone() else {

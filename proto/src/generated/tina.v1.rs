@@ -2873,6 +2873,28 @@ pub struct RunStatus {
     #[prost(message, optional, tag = "50")]
     #[serde(skip)]
     pub summary: ::core::option::Option<StatusSummary>,
+    /// The newest events (200 at most), oldest first. WatchStatus sends each event once: its first status
+    /// has those so far, and each later one those since. A summary has none.
+    #[prost(message, repeated, tag = "51")]
+    pub events: ::prost::alloc::vec::Vec<StatusEvent>,
+}
+/// Something that has happened to a running job, such as a worker that joined or was lost.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StatusEvent {
+    /// Events count from 1 at each start of the coordinator. A gap means that the client has missed some.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// RunStatus.step and RunStatus.elapsed_seconds at that moment.
+    #[prost(uint64, tag = "2")]
+    pub step: u64,
+    #[prost(double, tag = "3")]
+    pub elapsed_seconds: f64,
+    #[prost(bool, tag = "4")]
+    pub is_warning: bool,
+    /// It may contain text from workers, rewards and models, with control characters.
+    #[prost(string, tag = "5")]
+    pub text: ::prost::alloc::string::String,
 }
 /// The main figures of a run. What wasn't measured is unset.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
@@ -3836,7 +3858,7 @@ pub mod status_client {
             req.extensions_mut().insert(GrpcMethod::new("tina.v1.Status", "GetStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// Streams the current status, and then an update at every change of phase or step and at every
+        /// Streams the current status, and then an update at every event, change of phase or step, and
         /// interval. The stream ends once the run is saved, and its last status says why the run ended.
         pub async fn watch_status(
             &mut self,
@@ -3887,7 +3909,7 @@ pub mod status_server {
             >
             + std::marker::Send
             + 'static;
-        /// Streams the current status, and then an update at every change of phase or step and at every
+        /// Streams the current status, and then an update at every event, change of phase or step, and
         /// interval. The stream ends once the run is saved, and its last status says why the run ended.
         async fn watch_status(
             &self,

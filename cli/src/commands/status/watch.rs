@@ -8,7 +8,7 @@ use tina_run::{EndReason, folder::is_locked_by_coordinator};
 use tokio::time::{sleep, timeout};
 use tonic::Request;
 
-use super::{Format, NotStarted, Source, find, show};
+use super::{Format, NotStarted, Source, events::EventLines, find, show};
 use crate::{
     Failure,
     cluster::{
@@ -26,6 +26,7 @@ struct Printer {
     format: Format,
     /// This is `None` until the first status has been printed.
     progress: Option<Progress>,
+    events: EventLines,
 }
 
 impl Printer {
@@ -36,15 +37,22 @@ impl Printer {
         let progress = self.progress.get_or_insert_with(|| {
             let mut progress = Progress::new(self.format == Format::Json);
             progress.skip(status);
+            self.events.new_lines(&status.events);
             progress
         });
         progress.update(status);
+        for line in self.events.new_lines(&status.events) {
+            progress.print_line(&line);
+        }
         Ok(())
     }
 
     fn finish(mut self, status: &RunStatus) -> Result<(), Failure> {
         if let Some(mut progress) = self.progress.take() {
             progress.update(status);
+            for line in self.events.new_lines(&status.events) {
+                progress.print_line(&line);
+            }
         }
         show(status, self.format)
     }
@@ -58,6 +66,7 @@ pub(super) async fn follow(target: &Target, format: Format) -> Result<RunStatus,
     let mut printer = Printer {
         format,
         progress: None,
+        events: EventLines::default(),
     };
     let folder = target.folder();
     // The id of the run whose coordinator was lost, if that has happened.
@@ -123,10 +132,14 @@ async fn stream(coordinator: &Coordinator, printer: &mut Printer) -> Result<RunS
         .map_err(|status| reason(&status))?
         .into_inner();
 
-    let mut last = None;
+    let mut last: Option<RunStatus> = None;
     while let Some(status) = reports.message().await.map_err(|status| reason(&status))? {
-        let status = upgrade_status(status);
+        let mut status = upgrade_status(status);
         if status.end.is_some() {
+            // A later status has only the events since this one.
+            if let Some(earlier) = last.take() {
+                status.events.splice(..0, earlier.events);
+            }
             last = Some(status);
         } else {
             printer.update(&status)?;
