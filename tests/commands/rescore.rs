@@ -96,12 +96,19 @@ fn an_unchanged_judge_is_not_paid_again_and_overrides_reach_the_fork() {
     train(&bench, "a", "", &[&rewards, "--set=run.steps=1"]);
     let requests = judge.asked().len();
 
-    let report = rescore(&bench, &["a", "--set", "reward.0.pattern=b"]);
+    let report = rescore(
+        &bench,
+        &[
+            "a",
+            "--set=reward.1.timeout_s=9",
+            "--set=reward.0.pattern=b",
+        ],
+    );
     assert_eq!(judge.asked().len(), requests);
     assert_eq!(report["kept_rewards"], json!(["judge"]));
     let command = report["fork_command"].as_str().unwrap();
     assert!(
-        command.ends_with("--from runs/a@0 --set reward.0.pattern=b"),
+        command.ends_with("runs/a@0 --set reward.1.timeout_s=9 --set reward.0.pattern=b"),
         "{command}"
     );
     let arguments: Vec<&str> = command.split(' ').skip(1).collect();

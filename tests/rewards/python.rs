@@ -428,17 +428,22 @@ def compute_score(solution_str):
 #[test]
 fn a_module_that_a_reward_writes_and_imports_is_read_again() {
     let code = r#"
-import pathlib, sys
+import multiprocessing, pathlib, sys
 sys.dont_write_bytecode = True
 
-def compute_score(solution_str):
-    pathlib.Path(__file__).with_name("solution.py").write_text(solution_str)
+def execute(code):
+    pathlib.Path(__file__).with_name("solution.py").write_text(code)
     sys.modules.pop("solution", None)
     sys.path_importer_cache.clear()
     import solution
     return solution.VALUE
+
+POOL = multiprocessing.get_context("fork").Pool(1)
+
+def compute_score(solution_str):
+    return execute(solution_str) + 10 * POOL.apply(execute, [solution_str])
 "#;
     let input = completions(&["VALUE = 1", "VALUE = 2"]);
     let output = run(&[("reward.py", code)], "slots = 1", &input);
-    assert_eq!(scores(&output), json!([1.0, 2.0]));
+    assert_eq!(scores(&output), json!([11.0, 22.0]));
 }

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use tina_config::RunConfig;
+use tina_config::{RunConfig, SettingChange};
 use tina_data::{DataError, Dataset, ProgressCallback, PromptFinder, PromptRenderer};
 use tina_model::Tokenizer;
 use tina_results::{Comparison, Group};
@@ -158,8 +158,9 @@ impl Rescoring {
 fn with_prompts(step: &StepRollouts, finder: &PromptFinder<'_>) -> Option<Vec<RecordedGroup>> {
     let mut groups = Vec::new();
     for group in step.groups() {
+        let row = group.prompt;
         groups.push(RecordedGroup {
-            prompt: finder.find(&group.prompt.example_id, &group.prompt.tokens)?,
+            prompt: finder.find(&row.example_id, &row.tokens, &row.reference)?,
             completions: group.completions.to_vec(),
             is_in_batch: group.is_in_batch,
         });
@@ -170,15 +171,15 @@ fn with_prompts(step: &StepRollouts, finder: &PromptFinder<'_>) -> Option<Vec<Re
 /// Judges and sandboxed tests are expensive, and may not repeat their scores. So they are only run
 /// again if their settings have changed. Any other reward's code may have been edited.
 fn kept_rewards(config: &RunConfig, trained: &RunConfig) -> BTreeSet<usize> {
+    // What a resumed run may change, such as a judge's timeout, has no effect on scores.
+    let mut changes = SettingChange::between(trained, config);
+    changes.retain(|change| !change.rule().is_resumable() && !change.key.ends_with(".weight"));
+
     let mut kept = BTreeSet::new();
     for (at, reward) in config.reward.iter().enumerate() {
         let is_expensive = matches!(reward.kind, RewardKind::LlmJudge(_) | RewardKind::Code(_));
-        let mut earlier = trained.reward.iter();
-        let is_unchanged = earlier.any(|earlier| {
-            let mut reweighted = earlier.clone();
-            reweighted.weight = reward.weight;
-            reweighted == *reward
-        });
+        let prefix = format!("reward.{at}.");
+        let is_unchanged = !changes.iter().any(|change| change.key.starts_with(&prefix));
         if is_expensive && is_unchanged {
             kept.insert(at);
         }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use tina_base::shell;
+use tina_config::RunConfig;
 use tina_eval::rescore::{ChangedCompletion, RescoreReport, Rescoring, StepChange};
 use tina_results::words;
 use tina_run::{folder::CONFIG_FILE, open::run_folder};
@@ -50,7 +51,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let report = rescoring.run(|step| bar.show(step)).await?;
     drop(bar);
 
-    for caveat in caveats(&report) {
+    for caveat in caveats(&report, rescoring.config()) {
         eprintln!("note: {caveat}");
     }
     let first = report.first_affected_step;
@@ -77,11 +78,18 @@ fn fork_command(folder: &Path, step: u64, sets: &[String]) -> String {
     command
 }
 
-fn caveats(report: &RescoreReport) -> Vec<String> {
+fn caveats(report: &RescoreReport, config: &RunConfig) -> Vec<String> {
     let mut caveats = Vec::new();
+    if config.data.pass_rate.is_some() {
+        caveats.push(
+            "data.pass_rate has chosen the examples before step 1, and a fork doesn't repeat that choice. If you \
+             have changed which completions are correct, start a new run instead"
+                .to_owned(),
+        );
+    }
     for name in &report.kept_rewards {
         caveats.push(format!(
-            "the settings of reward {name:?} are unchanged, so it keeps its stored scores"
+            "reward {name:?} keeps its stored scores, because its definition is unchanged"
         ));
     }
     if let [first, ..] = report.skipped_steps[..] {

@@ -15,12 +15,17 @@ pub(super) struct EventLines {
 impl EventLines {
     /// A new stream repeats the events that its coordinator still has, and a resumed run counts from 1
     /// again. So the last event is recognised as a whole, and not by its number.
-    pub(super) fn new_lines(&mut self, events: &[StatusEvent]) -> Vec<String> {
-        let mut seen = events.iter();
-        let seen = seen.position(|event| Some(event) == self.last.as_ref());
+    pub(super) fn remove_seen(&self, events: &mut Vec<StatusEvent>) {
+        let is_last = |event: &StatusEvent| Some(event) == self.last.as_ref();
+        if let Some(at) = events.iter().position(is_last) {
+            events.drain(..=at);
+        }
+    }
 
+    /// The events count as seen from now on.
+    pub(super) fn lines(&mut self, events: &[StatusEvent]) -> Vec<String> {
         let mut lines = Vec::new();
-        for event in &events[seen.map_or(0, |at| at + 1)..] {
+        for event in events {
             let previous = self.last.as_ref().map_or(0, |last| last.number);
             let missed = event.number.saturating_sub(previous + 1);
             if missed > 0 {
@@ -46,7 +51,9 @@ mod tests {
             text: text.to_owned(),
             ..StatusEvent::default()
         });
-        shown.new_lines(&Vec::from_iter(events))
+        let mut events = Vec::from_iter(events);
+        shown.remove_seen(&mut events);
+        shown.lines(&events)
     }
 
     #[test]

@@ -30,29 +30,34 @@ struct Printer {
 }
 
 impl Printer {
-    fn update(&mut self, status: &RunStatus) -> Result<(), Failure> {
+    fn update(&mut self, mut status: RunStatus) -> Result<(), Failure> {
+        self.events.remove_seen(&mut status.events);
         if self.format == Format::Json || self.progress.is_none() {
-            show(status, self.format)?;
+            show(&status, self.format)?;
         }
-        let progress = self.progress.get_or_insert_with(|| {
-            let mut progress = Progress::new(self.format == Format::Json);
-            progress.skip(status);
-            self.events.new_lines(&status.events);
-            progress
-        });
-        progress.update(status);
-        for line in self.events.new_lines(&status.events) {
-            progress.print_line(&line);
+
+        let events = self.events.lines(&status.events);
+        match &mut self.progress {
+            Some(progress) => events.iter().for_each(|line| progress.print_line(line)),
+            // The first status is shown whole, so its past isn't repeated.
+            None => {
+                let progress = Progress::new(self.format == Format::Json);
+                self.progress.insert(progress).skip(&status);
+            }
+        }
+        if let Some(progress) = &mut self.progress {
+            progress.update(&status);
         }
         Ok(())
     }
 
-    fn finish(mut self, status: &RunStatus) -> Result<(), Failure> {
+    fn finish(mut self, status: &mut RunStatus) -> Result<(), Failure> {
+        self.events.remove_seen(&mut status.events);
         if let Some(mut progress) = self.progress.take() {
-            progress.update(status);
-            for line in self.events.new_lines(&status.events) {
+            for line in self.events.lines(&status.events) {
                 progress.print_line(&line);
             }
+            progress.update(status);
         }
         show(status, self.format)
     }
@@ -71,7 +76,7 @@ pub(super) async fn follow(target: &Target, format: Format) -> Result<RunStatus,
     let folder = target.folder();
     // The id of the run whose coordinator was lost, if that has happened.
     let mut lost_run: Option<String> = None;
-    let last = loop {
+    let mut last = loop {
         let found = find(target).await;
         if let (Ok(source), Some(lost_run)) = (&found, &lost_run)
             && source.status().run_id != *lost_run
@@ -99,7 +104,7 @@ pub(super) async fn follow(target: &Target, format: Format) -> Result<RunStatus,
                 }
             }
             Ok(Source::Folder(status)) if status.end.is_some() => break *status,
-            Ok(Source::Folder(status)) => printer.update(&status)?,
+            Ok(Source::Folder(status)) => printer.update(*status)?,
             Err(error) => {
                 let is_starting = folder.as_deref().is_some_and(is_locked_by_coordinator);
                 if !is_starting || !error.is::<NotStarted>() {
@@ -110,7 +115,7 @@ pub(super) async fn follow(target: &Target, format: Format) -> Result<RunStatus,
         sleep(FOLDER_INTERVAL).await;
     };
 
-    printer.finish(&last)?;
+    printer.finish(&mut last)?;
     if lost_run.is_some() && last.end == Some(EndReason::Killed.to_wire()) {
         return Err(EndReason::Killed.to_string().into());
     }
@@ -142,7 +147,7 @@ async fn stream(coordinator: &Coordinator, printer: &mut Printer) -> Result<RunS
             }
             last = Some(status);
         } else {
-            printer.update(&status)?;
+            printer.update(status)?;
         }
     }
     last.ok_or_else(|| "it exited without a final status".into())

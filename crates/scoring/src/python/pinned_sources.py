@@ -47,14 +47,15 @@ def pinned_imports(folder: str | None) -> Iterator[None]:
     """Pins what is imported within the block. Later imports are left alone, because a reward may write each
     completion to a file, and import that."""
     global copies  # noqa: PLW0603
-    usual = SourceFileLoader.get_code
+    usual, own_process = SourceFileLoader.get_code, os.getpid()
 
     def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
         path = Path(loader.get_filename(name))
-        if is_installed(path.resolve()):
+        # A process that is forked within the block never leaves it.
+        if os.getpid() != own_process or is_installed(path.resolve()):
             return usual(loader, name)
         # Cached bytecode is that of the file as it is now.
-        return compile(read_source(path), str(path), "exec", dont_inherit=True)
+        return loader.source_to_code(read_source(path), str(path))
 
     copies = Path(folder) if folder else None
     setattr(SourceFileLoader, "get_code", get_code)  # noqa: B010

@@ -22,10 +22,12 @@ impl<'a> PromptFinder<'a> {
         Self { data, numbers }
     }
 
-    /// Returns `None` if the example is gone, or now has another prompt.
-    pub fn find(&self, example_id: &str, tokens: &[u32]) -> Option<Arc<Prompt>> {
+    /// Returns `None` if the example is gone, or now has another prompt. Its reference answer may have
+    /// been corrected, so that only decides between examples that are otherwise alike.
+    pub fn find(&self, example_id: &str, tokens: &[u32], reference: &str) -> Option<Arc<Prompt>> {
         let numbers = self.numbers.get(example_id)?.iter();
-        let mut prompts = numbers.map(|number| self.data.prompt(*number));
-        prompts.find(|prompt| prompt.tokens == tokens)
+        let prompts = numbers.map(|number| self.data.prompt(*number));
+        let alike = prompts.filter(|prompt| prompt.tokens == tokens);
+        alike.min_by_key(|prompt| prompt.reference.text() != reference)
     }
 }
