@@ -144,6 +144,34 @@ fn a_live_run_that_cant_be_reached_is_not_shown_as_ended() {
 }
 
 #[test]
+fn a_report_has_no_log_and_no_absolute_path() {
+    let bench = Bench::new();
+    let code = "import pathlib\n\
+        def compute_score(solution_str):\n    \
+            print('a private line')\n    \
+            return 1 / (len(solution_str) % 2) if pathlib.Path('works').exists() else 1 / 0";
+    fs::write(bench.path("reward.py"), code).unwrap();
+    let sets = [
+        "--set=run.steps=1",
+        "--set=reward=[{kind='python', path='reward.py'}]",
+    ];
+    assert_eq!(bench.up("failed", &sets).finish().status, Some(1));
+    fs::write(bench.path("works"), "").unwrap();
+    bench.up("warned", &sets).finish().summary();
+
+    let folder = bench.path("").canonicalize().unwrap();
+    for (name, file) in [("failed", "error.txt"), ("warned", "warnings.txt")] {
+        let stored = fs::read_to_string(bench.path(&format!("runs/{name}/{file}"))).unwrap();
+        assert!(stored.contains("a private line"), "{stored}");
+
+        bench.run(&["run", "report", name]);
+        let page = fs::read_to_string(bench.path(&format!("runs/{name}/report.html"))).unwrap();
+        assert!(page.contains(&format!("in its {file}")));
+        assert!(!page.contains("a private line") && !page.contains(folder.to_str().unwrap()));
+    }
+}
+
+#[test]
 fn a_watcher_gets_every_event_once_and_in_order() {
     let bench = Bench::new();
     let mut up = idle_coordinator(&bench, "r", &[]);

@@ -18,7 +18,10 @@ use tina_model_files::Tokenizer;
 use tina_proto::v1;
 use tina_reply::ReplyFormat;
 use tina_results::{
-    advice::{bottleneck::bottleneck, notes::LOOK_BACK},
+    advice::{
+        bottleneck::bottleneck,
+        notes::{Audience, LOOK_BACK, notes_for},
+    },
     answers::{labels_text, sources_text},
     measure::Measure,
     questions,
@@ -72,6 +75,7 @@ pub struct Runs {
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
     /// The tokenizer that was loaded last, and the id of its run.
     tokenizer: Arc<Mutex<Option<(String, Tokenizer)>>>,
+    audience: Audience,
 }
 
 /// A run in the list of a folder's runs.
@@ -127,11 +131,18 @@ impl Runs {
             api: None,
             now: None,
             tokenizer: Arc::default(),
+            audience: Audience::Operator,
         };
         if runs.folders()?.is_empty() {
             return Err(DashboardError::NoRun(folder.to_owned()));
         }
         Ok(runs)
+    }
+
+    /// Leaves out the texts of warnings and errors, which may have logs and local paths.
+    pub(crate) fn for_sharing(self) -> Self {
+        let audience = Audience::Public;
+        Self { audience, ..self }
     }
 
     /// Subscribes to status updates from the coordinator in this process.
@@ -256,7 +267,7 @@ impl Runs {
         let read = |name: &str, folder: PathBuf| -> Result<_, DashboardError> {
             let run = OpenRun::open(name.to_owned(), folder)?;
             let done = run.reader.steps_done()?;
-            let end = run.end()?;
+            let end = run.end(self.audience)?;
             let newest = run
                 .reader
                 .evals()?
@@ -297,11 +308,11 @@ impl Runs {
         let run = self.find(name)?;
         let (reader, config) = (&run.reader, run.config.as_ref());
         let done = reader.steps_done()?;
-        let end = run.end()?;
+        let end = run.end(self.audience)?;
         let mut steps = reader.steps(after.min(done.saturating_sub(LOOK_BACK as u64)))?;
         let evals = reader.evals()?;
         let counters = reader.counters()?;
-        let notes = run.notes(end.as_ref(), done, &steps, &evals);
+        let notes = run.notes(self.audience, end.as_ref(), done, &steps, &evals);
         let turn = notes::transition(&steps, config);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
         let forks = crate::forks::shown_forks(reader)?;
@@ -430,21 +441,34 @@ impl OpenRun {
     /// Returns the notes for the dashboard's header: how the run ended, diagnostics and warnings.
     fn notes(
         &self,
+        audience: Audience,
         end: Option<&EndReason>,
         done: u64,
         steps: &[tina_metrics::StepRecord],
         evals: &[v1::EvalRecord],
     ) -> Vec<String> {
         let config = self.config.as_ref();
-        let end =
-            end.and_then(|end| notes::early_end(end, done, self.planned(), self.last_log_line()));
+        let last_log_line = match audience {
+            Audience::Operator => self.last_log_line(),
+            Audience::Public => None,
+        };
+        let end = end.and_then(|end| notes::early_end(end, done, self.planned(), last_log_line));
         let no_config = config.is_none().then(|| {
             "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
         });
         let mut notes: Vec<String> = end.into_iter().chain(no_config).collect();
-        notes.extend(tina_results::advice::notes::notes(steps, evals, config));
-        let warnings = messages::warnings(&self.folder).into_iter();
-        notes.extend(warnings.map(|warning| format!("Warning {warning}")));
+        notes.extend(notes_for(audience, steps, evals, config));
+
+        let warnings = messages::warnings(&self.folder);
+        if audience == Audience::Operator {
+            notes.extend(warnings.iter().map(|warning| format!("Warning {warning}")));
+        } else if !warnings.is_empty() {
+            notes.push(format!(
+                "The run had warnings, which are in its {}.",
+                messages::WARNINGS_FILE
+            ));
+        }
+
         // Filtering the training set by pass rate shifts every training curve, so the dashboard
         // shows a note about it.
         if config.is_some_and(|config| config.data.pass_rate.is_some()) {
@@ -460,12 +484,14 @@ impl OpenRun {
     }
 
     /// Returns why the run ended, or `None` while it is in progress.
-    fn end(&self) -> Result<Option<EndReason>, DashboardError> {
-        Ok(end_reason(
-            &self.folder,
-            &self.reader,
-            self.config.as_ref(),
-        )?)
+    fn end(&self, audience: Audience) -> Result<Option<EndReason>, DashboardError> {
+        let mut end = end_reason(&self.folder, &self.reader, self.config.as_ref())?;
+        if audience == Audience::Public
+            && let Some(EndReason::Failed(error) | EndReason::NoSignal(error)) = &mut end
+        {
+            *error = format!("the reason is in its {}", messages::ERROR_FILE);
+        }
+        Ok(end)
     }
 
     /// Whether a coordinator's status is that of this folder. A copy has the same id.

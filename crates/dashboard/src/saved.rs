@@ -20,7 +20,7 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
     let (done, evals) = (reader.steps_done()?, reader.evals()?);
     drop(reader);
 
-    let runs = Runs::open(folder)?;
+    let runs = Runs::open(folder)?.for_sharing();
     let folders = runs.folders()?;
     let mut saved = EmbeddedResponses {
         run: folders.first().map_or("", |(name, _)| name),
