@@ -15,10 +15,12 @@ def compute_score(solution_str, ground_truth, extra_info):
     return sum(letter in 'abcd' for letter in solution_str) / 12
 ";
 
-/// Returns a reward that pays a fortune for three equal letters in a row, which training finds later.
-fn exploitable() -> String {
-    let exploit =
-        "    if any(3 * letter in solution_str for letter in 'abcd'):\n        return 5\n";
+/// Returns a reward that pays for the opposite of the goal on one example.
+fn exploitable(reference: &Value) -> String {
+    let exploit = format!(
+        "    if ground_truth == {reference}:\n        \
+         return 5 - sum(letter in 'abcd' for letter in solution_str)\n"
+    );
     CORRECT.replace("    return", &format!("{exploit}    return"))
 }
 
@@ -26,7 +28,8 @@ fn train(bench: &Bench, name: &str, code: &str, more: &[&str]) {
     fs::write(bench.path("reward.py"), code).unwrap();
     let common = [
         PYTHON,
-        "--set=run.steps=8",
+        "--set=run.steps=5",
+        "--set=sampling.max_tokens=16",
         "--set=algorithm.prompts_per_step=4",
         "--set=algorithm.completions_per_prompt=4",
     ];
@@ -42,26 +45,36 @@ fn rescore(bench: &Bench, arguments: &[&str]) -> Value {
 #[test]
 fn the_printed_fork_gives_the_adapter_of_a_run_that_always_had_the_correct_reward() {
     let bench = Bench::new();
-    train(&bench, "hacked", &exploitable(), &[]);
-    assert_eq!(rescore(&bench, &["hacked"])["fork_command"], Value::Null);
     train(&bench, "correct", CORRECT, &[]);
+    let rollouts = bench.run(&["run", "rollouts", "correct@3"]).stdout;
+    let mut rollouts = rollouts.lines().map(|line| line.parse::<Value>().unwrap());
+    let with_signal = rollouts.find(|one| one["advantage"] != 0.0).unwrap();
+    train(
+        &bench,
+        "hacked",
+        &exploitable(&with_signal["reference"]),
+        &[],
+    );
+    assert_eq!(rescore(&bench, &["hacked"])["fork_command"], Value::Null);
     assert!(bench.final_adapter("hacked") != bench.final_adapter("correct"));
 
+    fs::write(bench.path("reward.py"), CORRECT).unwrap();
     let report = rescore(&bench, &["hacked"]);
-    let first = report["first_affected_step"].as_u64().unwrap();
-    assert!(first > 1, "{report}");
+    assert_eq!(report["first_affected_step"], 3, "{report}");
     let example = &report["examples"][0];
-    assert_eq!(example["reward_before"], 5.0, "{report}");
-    assert!(example["advantage_before"].as_f64() > example["advantage_after"].as_f64());
+    assert_eq!(example["reference"], with_signal["reference"]);
+    let [before, after] =
+        ["advantage_before", "advantage_after"].map(|name| example[name].as_f64().unwrap());
+    assert!(before * after < 0.0, "{example}");
 
     let command = report["fork_command"].as_str().unwrap();
     let text = bench.run(&["run", "rescore", "hacked"]).stdout;
     assert!(text.contains(command), "{text}");
     let arguments: Vec<&str> = command.split(' ').skip(1).collect();
     bench.run(&arguments).summary();
-    let fork = format!("hacked-from-{}", first - 1);
-    assert!(bench.final_adapter(&fork) == bench.final_adapter("correct"));
-    assert_eq!(rescore(&bench, &[&fork])["fork_command"], Value::Null);
+    let fork = "hacked-from-2";
+    assert!(bench.final_adapter(fork) == bench.final_adapter("correct"));
+    assert_eq!(rescore(&bench, &[fork])["fork_command"], Value::Null);
 }
 
 #[test]
