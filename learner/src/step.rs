@@ -269,7 +269,8 @@ impl LearnerRun {
         // On-policy distillation adds a per-token term to the advantages.
         if let Some(teacher) = &self.model.teacher {
             let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, &mut sequences)?;
-            if count_weighted(&sequences) > 0 {
+            // The coordinator would reject a NaN, whose step is merely skipped.
+            if count_weighted(&sequences) > 0 && kl.is_finite() {
                 metrics.set(Metric::TeacherKl, kl);
             }
             add_cost(metrics, &cost);

@@ -88,11 +88,19 @@ fn is_early_step(stored: &v1::StepRecord) -> bool {
 
 /// `verifier` is the name of the reward whose mean is the accuracy.
 fn step(stored: v1::StepRecord, verifier: Option<&str>) -> StepRecord {
-    if !is_early_step(&stored) {
-        return stored.into();
+    let is_early = is_early_step(&stored);
+    let mut record = StepRecord::from(stored);
+
+    // Releases up to 0.3.0 stored these as 0 for a step that was skipped.
+    for metric in [Metric::GradNorm, Metric::Loss] {
+        if record.get(Metric::Skipped) == Some(1.0) && record.get(metric) == Some(0.0) {
+            record.metrics.remove(metric);
+        }
+    }
+    if !is_early {
+        return record;
     }
 
-    let mut record = StepRecord::from(stored);
     let mut unmeasured = Vec::new();
     if !record.has_completions() {
         unmeasured.extend(OF_SAMPLING);
