@@ -46,7 +46,7 @@ def read_source(path: Path) -> bytes:
 def pinned_imports(folder: str | None) -> Iterator[None]:
     """Pins what is imported within the block. Later imports are left alone, because a reward may write each
     completion to a file, and import that."""
-    global copies  # noqa: PLW0603
+    global copies
     usual, own_process = SourceFileLoader.get_code, os.getpid()
 
     def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:

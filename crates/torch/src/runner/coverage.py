@@ -40,7 +40,7 @@ def freeze_lost_layers(policy: Policy, paths: list[str]) -> list[str]:
     """
     try:
         lost = lost_by_peft(policy.model, paths)
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001
         # The function is internal to PEFT, and fails if that is too old for the installed transformers.
         return [f"Tina can't check that PEFT will load all of the adapter's layers ({error}); upgrade PEFT"]
 
