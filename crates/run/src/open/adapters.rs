@@ -97,9 +97,31 @@ impl Run {
     }
 }
 
+/// Why a name stands for no adapter. `steps` are those whose adapters the run has kept.
+#[derive(Debug, thiserror::Error)]
+pub enum MissingAdapter {
+    #[error("there is no run {run}; runs are folders such as runs/NAME")]
+    NoRun { run: PathBuf },
+    #[error("{run} has no adapter yet: the first one is saved after step 1")]
+    NoneSaved { run: PathBuf },
+    #[error(
+        "{run} lacks the symbolic link {ADAPTERS}/{name}, as after `rsync -r`; restore it with \
+         `tina up --resume`, or name one of the steps {steps:?} or an improved-N"
+    )]
+    NoLink {
+        run: PathBuf,
+        name: String,
+        steps: Vec<u64>,
+    },
+    #[error(
+        "{run} has no such adapter; the available ones are steps {steps:?}, best, latest and {BASE}"
+    )]
+    UnknownName { run: PathBuf, steps: Vec<u64> },
+}
+
 /// Works like [`Run::adapter`] without reading the journal, for a run that may not exist.
 pub fn find_adapter(name: &str, run_dir: &Path) -> Result<RunAdapter, RunError> {
-    let folder = find_folder(name, run_dir).map_err(RunError::Other)?;
+    let folder = find_folder(name, run_dir)?;
     let folder = folder.canonicalize().unwrap_or(folder);
     let own_adapters = run_dir.join(ADAPTERS).canonicalize();
     let is_own = own_adapters.is_ok_and(|own| folder.parent() == Some(&own));
@@ -133,7 +155,7 @@ fn has_weights(folder: &Path) -> bool {
     folder.join(ADAPTER_WEIGHTS).is_file()
 }
 
-fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
+fn find_folder(name: &str, run: &Path) -> Result<PathBuf, MissingAdapter> {
     let adapters = run.join(ADAPTERS);
     let of_run = match name.parse() {
         Ok(name) => named_folder(&adapters, name),
@@ -143,27 +165,30 @@ fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
     let path = Path::new(name);
     let is_path = name.contains('/') || path.join(ADAPTER_CONFIG).is_file() || has_weights(path);
 
-    of_run.or(is_path.then(|| path.to_owned())).ok_or_else(|| {
-        let run = run.display();
-        if !adapters.is_dir() {
-            return format!("there is no run {run}; runs are folders such as runs/NAME");
-        }
-        let kept = fs::read_dir(&adapters).into_iter().flatten().flatten();
-        let steps = kept.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
-        let mut steps: Vec<u64> = steps.collect();
-        steps.sort_unstable();
-        match &steps[..] {
-            [] => format!("{run} has no adapter yet: the first one is saved after step 1"),
-            steps if ["best", "latest"].contains(&name) => format!(
-                "{run} lacks the symbolic link {ADAPTERS}/{name}, as after `rsync -r`; restore it with \
-                 `tina up --resume`, or name one of the steps {steps:?} or an improved-N"
-            ),
-            steps => format!(
-                "{run} has no such adapter; the available ones are steps {steps:?}, \
-                best, latest and {BASE}"
-            ),
-        }
-    })
+    let found = of_run.or(is_path.then(|| path.to_owned()));
+    found.ok_or_else(|| why_missing(name, run))
+}
+
+fn why_missing(name: &str, run: &Path) -> MissingAdapter {
+    let run = run.to_owned();
+    let adapters = run.join(ADAPTERS);
+    if !adapters.is_dir() {
+        return MissingAdapter::NoRun { run };
+    }
+
+    let kept = fs::read_dir(&adapters).into_iter().flatten().flatten();
+    let steps = kept.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
+    let mut steps: Vec<u64> = steps.collect();
+    steps.sort_unstable();
+
+    if steps.is_empty() {
+        return MissingAdapter::NoneSaved { run };
+    }
+    if ["best", "latest"].contains(&name) {
+        let name = name.to_owned();
+        return MissingAdapter::NoLink { run, name, steps };
+    }
+    MissingAdapter::UnknownName { run, steps }
 }
 
 #[cfg(test)]
@@ -174,10 +199,10 @@ mod tests {
     fn a_missing_adapter_error_lists_the_available_ones() {
         let runs = tempfile::tempdir().unwrap();
         let find = |name: &str, run: &str| find_folder(name, &runs.path().join(run));
-        let error = find("latest", "none").unwrap_err();
+        let error = find("latest", "none").unwrap_err().to_string();
         assert!(error.starts_with("there is no run "), "{error}");
         fs::create_dir_all(runs.path().join("fresh/adapters")).unwrap();
-        let error = find("latest", "fresh").unwrap_err();
+        let error = find("latest", "fresh").unwrap_err().to_string();
         assert!(error.contains("has no adapter yet"), "{error}");
         for step in ["000010", "000005"] {
             let adapter = runs.path().join("done/adapters").join(step);
@@ -185,9 +210,9 @@ mod tests {
             fs::write(adapter.join(ADAPTER_WEIGHTS), "").unwrap();
         }
         assert!(find("5", "done").is_ok());
-        let error = find("7", "done").unwrap_err();
+        let error = find("7", "done").unwrap_err().to_string();
         assert!(error.contains("steps [5, 10], best"), "{error}");
-        let error = find("best", "done").unwrap_err();
+        let error = find("best", "done").unwrap_err().to_string();
         assert!(error.contains("lacks the symbolic link"), "{error}");
     }
 }

@@ -28,7 +28,7 @@ use tina_model_files::ModelError;
 
 pub use self::{
     adapter_template::template_warning,
-    adapters::{BASE, RunAdapter, find_adapter, named_folder},
+    adapters::{BASE, MissingAdapter, RunAdapter, find_adapter, named_folder},
     base_model::{BaseModel, ModelChoice},
     config::{check_config, follow_moved_run, load_stored_config, owning_run, parse_config},
     hub_commits::HubCommits,
@@ -56,6 +56,8 @@ pub enum RunError {
     Hub(#[from] tina_http_client::hub::Error),
     #[error(transparent)]
     Provenance(#[from] ProvenanceError),
+    #[error(transparent)]
+    Adapter(#[from] MissingAdapter),
     /// The message includes the remedy.
     #[error("{0}")]
     Other(String),
