@@ -103,6 +103,8 @@ fn answers_about_a_run_stay() {
     commands.add("up --json", &[&live[..], &["--resume"]].concat(), "");
     commands.add("run report --json", &["runs/live"], "");
     commands.add("run rollouts", &["runs/live", "--last-step", "1"], "");
+    let inverted = ["runs/live", "--set", "reward.0.weight=-1"];
+    commands.add("run rescore --json", &inverted, "");
     commands.add("export --json", &["runs/live", "--to", "exported"], "");
     let suite = "--suite held-out --adapter base,latest --samples 2";
     let suite: Vec<&str> = suite.split(' ').collect();
