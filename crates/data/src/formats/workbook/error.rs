@@ -10,7 +10,7 @@ pub(super) enum WorkbookError {
     #[error("the workbook is password-protected; save a copy without a password")]
     Password,
     #[error("not a workbook that can be read ({0}); {SAVE_AGAIN}")]
-    Rejected(#[source] Error),
+    Rejected(Error),
     #[error("not a workbook that can be read (the file is corrupt); {SAVE_AGAIN}")]
     Panicked,
     #[error("there is no sheet {name:?}; after the #, write one of {present:?}")]
