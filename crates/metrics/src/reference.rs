@@ -25,7 +25,11 @@ const SECTIONS: [(Section, &str); 8] = [
 ];
 
 fn page() -> String {
-    let mut blocks = vec![include_str!("reference/introduction.md").trim().to_owned()];
+    let mut blocks = vec![
+        include_str!("reference/introduction.md.in")
+            .trim()
+            .to_owned(),
+    ];
     for (section, title) in SECTIONS {
         blocks.push(format!("## {title}"));
         for metric in Metric::ALL {
