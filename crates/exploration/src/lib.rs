@@ -1,5 +1,5 @@
 //! Keeps GRPO learning when a policy would settle on its first few solutions. The entropy bonus
-//! ([`entropy_bonus`]) finds new ones, and self-imitation ([`self_imitation`]) keeps them.
+//! (`entropy_bonus`) finds new ones, and self-imitation (`self_imitation`) keeps them.
 //!
 //! Their decisions become part of the step's record, so the learner needs no state for them.
 
