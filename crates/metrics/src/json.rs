@@ -1,6 +1,6 @@
 //! Writes records as `--json` and the dashboard's API promise them.
 //!
-//! The fields are those of [`wire`](crate::wire), with its placeholders and its list `unmeasured`. A
+//! The fields are those of [`wire`], with its placeholders and its list `unmeasured`. A
 //! metric without a field there gets one here, which is null if it wasn't measured.
 
 use serde_json::{Map, Value, json};
