@@ -67,7 +67,7 @@ pub use differences::differing_settings;
 use files::ConfigFiles;
 pub use limit::RunLimit;
 pub use migration::migrate_stored;
-pub use programs::MissingProgramOrKey;
+pub use programs::{MissingProgramOrKey, is_script};
 pub use reference::{SetKey, without_paths};
 pub use resolve::{Settings, Start};
 pub use rewards::ENVIRONMENT_REWARD;

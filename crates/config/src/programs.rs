@@ -13,6 +13,12 @@ use super::{RunConfig, expand_home};
 /// File extensions that identify a command's first argument as a script.
 const SCRIPTS: [&str; 9] = ["py", "js", "mjs", "ts", "sh", "rb", "pl", "lua", "jl"];
 
+/// Whether a file's extension is that of a scripting language.
+pub fn is_script(path: &Path) -> bool {
+    let ending = path.extension().unwrap_or_default();
+    SCRIPTS.iter().any(|script| ending == *script)
+}
+
 /// A program or an API key that the config names, and that isn't there.
 #[derive(Debug, thiserror::Error)]
 pub enum MissingProgramOrKey {
@@ -76,13 +82,11 @@ pub(super) fn find_files(command: &mut [String], folder: &Path) {
 /// otherwise `None`.
 fn missing(command: &[String]) -> Option<&str> {
     let (program, arguments) = command.split_first()?;
-    let is_script = |word: &&String| {
-        let ending = Path::new(word).extension().unwrap_or_default();
-        SCRIPTS.iter().any(|script| ending == *script) && !word.contains(char::is_whitespace)
-    };
     let first_argument = arguments.iter().find(|word| *word != "-u");
+    let script = first_argument
+        .filter(|word| is_script(Path::new(word)) && !word.contains(char::is_whitespace));
     let program = Some(program).filter(|program| program.contains('/'));
-    let mut files = program.into_iter().chain(first_argument.filter(is_script));
+    let mut files = program.into_iter().chain(script);
     Some(files.find(|word| !Path::new(word).exists())?)
 }
 

@@ -1,8 +1,13 @@
 //! Notices when the file of a reward program or of the environment is edited while a run goes on.
 
-use std::{fs, path::PathBuf, time::SystemTime};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
 
-use tina_config::RunConfig;
+use tina_config::{RunConfig, is_script};
 
 use super::digests::digest;
 
@@ -24,6 +29,10 @@ impl ProgramWatch {
     pub fn new(config: &RunConfig) -> Self {
         let mut files = Vec::new();
         for (key, path) in config.program_files() {
+            // A command may also name a file that the program itself writes, such as its log.
+            if !is_code(&path) {
+                continue;
+            }
             let modified = fs::metadata(&path).and_then(|file| file.modified()).ok();
             if let Some(digest) = digest(&path) {
                 files.push(WatchedFile {
@@ -71,6 +80,11 @@ impl WatchedFile {
     }
 }
 
+fn is_code(path: &Path) -> bool {
+    let is_executable = |file: fs::Metadata| file.permissions().mode() & 0o111 != 0;
+    is_script(path) || fs::metadata(path).is_ok_and(is_executable)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs::File;
@@ -88,15 +102,17 @@ mod tests {
         };
         write("a.py", "old", 1);
         write("b.sh", "old", 1);
+        write("log", "", 1);
         let text = format!(
             "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n\
-             reward = [{{kind = 'python', path = '{0}/a.py'}}, {{kind = 'external', command = ['sh', '{0}/b.sh']}}]",
+             reward = [{{kind = 'python', path = '{0}/a.py'}}, {{kind = 'external', command = ['sh', '{0}/b.sh', '{0}/log']}}]",
             folder.path().display()
         );
         let config = RunConfig::parse(&text, "test", folder.path(), &[], |_, _| ()).unwrap();
         let mut watch = ProgramWatch::new(&config);
 
         write("a.py", "old", 2);
+        write("log", "a line", 2);
         assert_eq!(watch.take_warnings(), [""; 0]);
 
         write("a.py", "new", 3);
