@@ -57,7 +57,12 @@ const NUMBERS: &[(&str, f64)] = &[
 ];
 
 /// The values of string fields. All other strings are a single letter.
-const TEXTS: &[(&str, &str)] = &[("config", SPEC), ("error", "")];
+const TEXTS: &[(&str, &str)] = &[
+    ("config", SPEC),
+    ("error", ""),
+    ("other_metrics.name", "learner.entropy"),
+    ("unmeasured", "learner.kl"),
+];
 
 static DESCRIPTORS: LazyLock<Vec<DescriptorProto>> = LazyLock::new(|| {
     let files = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("valid protobuf descriptors");
