@@ -85,7 +85,7 @@ fn slow_runs_on_gpus_start_as_documented() {
 #[ignore = "slow; .ci/run runs it"]
 fn slow_workers_sample_on_two_gpus_as_documented() {
     let local_cluster = commands(LOCAL_CLUSTER_PAGE, "cuda:1");
-    assert_eq!(commands(README, "rollout.workers="), local_cluster);
+    assert_eq!(commands(README, "cuda:1"), local_cluster);
     let two_gpus = commands(SCALING_PAGE, "up deploy/two-gpus.toml");
     let bench = repository();
     for (name, command) in [("local", local_cluster[0]), ("paper", two_gpus[0])] {
