@@ -53,7 +53,21 @@ fn commands_and_flags_stay() {
     if output(&["train", "--help"]) == output(&["up", "--help"]) {
         command_line.add("command `tina train`", "");
     }
+    add_control_orders(&mut command_line);
     command_line.check("command-line");
+}
+
+/// The record has these subcommands of `tina control` as the values of its first argument, which
+/// are typed in the same way. Flags could stand before them.
+fn add_control_orders(interface: &mut Interface) {
+    for order in ["pause", "resume", "stop"] {
+        let words = ["control", "--token-file", "t", order, "a-run", "--help"];
+        if output(&words).is_some() {
+            interface.add(format!("value `tina control {order}`"), "");
+            interface.add("argument 1 of `tina control`", "one (ORDER)");
+            interface.add("argument 2 of `tina control`", "one (RUN)");
+        }
+    }
 }
 
 /// Records a command and all its subcommands in `interface`. `words` are the words after `tina`

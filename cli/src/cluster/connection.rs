@@ -46,6 +46,11 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
+    pub(crate) fn is_empty(&self) -> bool {
+        let files = [&self.token_file, &self.ca, &self.cert, &self.key];
+        files.iter().all(|file| file.is_none())
+    }
+
     /// Returns the options for connecting to `url` in the given client role, such as worker or
     /// learner. The client sends that role's token, never the cluster's secret.
     pub(crate) fn client_options(&self, url: &str, role: Role) -> Result<ClientOptions, Failure> {

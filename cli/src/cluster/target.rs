@@ -17,7 +17,8 @@ use tonic::{Code, Status, transport::Channel};
 
 use super::upgrade::upgrade_status;
 use crate::{
-    Failure, arguments,
+    Failure,
+    arguments::{self, UsageError},
     cluster::{connection, join_file::JoinFile},
 };
 
@@ -25,14 +26,20 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub(crate) struct Target {
     /// Folder of the run on this machine, e.g. runs/quickstart, or its name under runs/
-    #[arg(value_name = "RUN", value_parser = arguments::whole_run(), conflicts_with = "coordinator")]
+    #[arg(value_name = "RUN", value_parser = arguments::whole_run(), conflicts_with_all = ["coordinator", "join_file"])]
     run_dir: Option<PathBuf>,
+    #[command(flatten)]
+    flags: TargetFlags,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TargetFlags {
     /// Address of the coordinator [default: http://127.0.0.1:7461]
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
     /// File with the coordinator's address and an operator's credentials, whose path `tina up
     /// --join-file` prints. --coordinator overrides its address
-    #[arg(long = "join", value_name = "FILE", conflicts_with_all = ["run_dir", "token_file", "ca", "cert", "key"])]
+    #[arg(long = "join", value_name = "FILE", conflicts_with_all = ["token_file", "ca", "cert", "key"])]
     join_file: Option<PathBuf>,
     #[command(flatten)]
     credentials: connection::Credentials,
@@ -55,16 +62,33 @@ impl Target {
         self.run_dir.as_deref().map(arguments::run_folder)
     }
 
+    /// clap doesn't compare the flags before a subcommand with the arguments after it.
+    fn check_conflicts(&self) -> Result<(), UsageError> {
+        let has_join_file = self.flags.join_file.is_some();
+        if self.run_dir.is_some() && (has_join_file || self.flags.coordinator.is_some()) {
+            let text = "RUN can't be used with --coordinator or --join; give only one of them";
+            return Err(UsageError(text.to_owned()));
+        }
+        if has_join_file && !self.flags.credentials.is_empty() {
+            let text =
+                "a join file has its own credentials; omit --token-file, --ca, --cert and --key";
+            return Err(UsageError(text.to_owned()));
+        }
+        Ok(())
+    }
+
     fn client_options(&self, role: Role) -> Result<ClientOptions, Failure> {
-        let url = self.coordinator.as_deref();
-        if let Some(path) = &self.join_file {
+        self.check_conflicts()?;
+
+        let url = self.flags.coordinator.as_deref();
+        if let Some(path) = &self.flags.join_file {
             return Ok(JoinFile::read_for(role, path)?.into_client_options(url));
         }
         match self.folder() {
-            Some(run_dir) => connection::options_for_run(&run_dir, &self.credentials, role),
+            Some(run_dir) => connection::options_for_run(&run_dir, &self.flags.credentials, role),
             None => {
                 let url = url.unwrap_or(DEFAULT_ADDRESS);
-                self.credentials.client_options(url, role)
+                self.flags.credentials.client_options(url, role)
             }
         }
     }
@@ -97,7 +121,7 @@ impl Target {
             Ok(channel) => channel,
             Err(error @ ClientError::Connect { .. }) => {
                 let mut text = error.to_string();
-                if self.join_file.is_some() && tls_remedy(&text).is_none() {
+                if self.flags.join_file.is_some() && tls_remedy(&text).is_none() {
                     text += ". If the run has ended, `tina status NAME` on its machine says why; \
                              otherwise check the firewall, or give another address with --coordinator";
                 }

@@ -1,41 +1,38 @@
-//! `tina control`: pauses, resumes or stops a running run.
+//! `tina control`: the commands with which an operator changes a running job.
 
-use tina_base::Role;
-use tina_net::client::{call, control_client, reason};
-use tina_proto::v1::ControlRequest;
+mod run_state;
 
-use crate::{Failure, cluster::target::Target};
+use self::run_state::Order;
+use crate::{
+    Failure,
+    cluster::target::{Target, TargetFlags},
+};
 
 /// Pause, resume or stop a run
 #[derive(Debug, clap::Args)]
+#[command(mut_args = |flag| flag.global(true))]
 pub(crate) struct Args {
-    /// What to do
-    order: ControlAction,
+    #[command(subcommand)]
+    action: Action,
+    // These flags may also stand before the action. clap passes them on to the action's `Target`.
     #[command(flatten)]
-    target: Target,
+    _flags: TargetFlags,
 }
 
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum ControlAction {
+#[derive(Debug, clap::Subcommand)]
+enum Action {
     /// Finish the current step, then dispatch no more prompts
-    Pause,
+    Pause(Target),
     /// Continue a paused run
-    Resume,
+    Resume(Target),
     /// Finish the current step, save a checkpoint, and end the run
-    Stop,
+    Stop(Target),
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let coordinator = args.target.reach(Role::Operator).await?;
-    let mut client = control_client(coordinator.channel, coordinator.interceptor);
-    let request = call(ControlRequest {});
-    let reply = match args.order {
-        ControlAction::Pause => client.pause(request).await,
-        ControlAction::Resume => client.resume(request).await,
-        ControlAction::Stop => client.stop(request).await,
-    };
-    let reply = reply.map_err(|status| reason(&status))?;
-    let run_dir = coordinator.status.run_dir;
-    println!("{run_dir}: {}", reply.into_inner().message);
-    Ok(())
+    match &args.action {
+        Action::Pause(target) => run_state::run(target, Order::Pause).await,
+        Action::Resume(target) => run_state::run(target, Order::Resume).await,
+        Action::Stop(target) => run_state::run(target, Order::Stop).await,
+    }
 }
