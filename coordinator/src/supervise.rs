@@ -5,11 +5,12 @@
 //! the coordinator leaves no orphans.
 
 use std::{
+    collections::BTreeMap,
     io::Write as _,
     os::unix::process::ExitStatusExt as _,
     path::PathBuf,
     process::{ExitStatus, Stdio},
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -85,18 +86,36 @@ pub(crate) struct ProcessSpec {
     pub(crate) log: PathBuf,
 }
 
-/// Reports that a process died, with a description of how.
 #[derive(Clone, Debug)]
-pub(crate) enum ProcessExit {
+pub(crate) struct ProcessExit {
+    pub(crate) name: String,
+    /// The process's own error message, or else how it ended.
+    pub(crate) cause: String,
+    pub(crate) kind: ExitKind,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum ExitKind {
+    /// The process died and is started again. The string tells the user so.
     Restarted(String),
     /// The process keeps crashing or computes wrong results, and won't be restarted. The message includes the end of its log.
     GivenUp(String),
+    /// This is the last report about every process, whatever has ended it.
+    Ended,
 }
 
-/// Restarts crashed processes until shutdown.
 #[derive(Debug)]
+struct Supervised {
+    task: JoinHandle<()>,
+    ending: CancellationToken,
+}
+
+/// Restarts crashed processes until shutdown. Clones share their processes.
+#[derive(Clone, Debug)]
 pub(crate) struct Supervisor {
-    tasks: Vec<JoinHandle<()>>,
+    processes: Arc<Mutex<BTreeMap<String, Supervised>>>,
+    exits: mpsc::UnboundedSender<ProcessExit>,
+    status: watch::Receiver<Arc<RunStatus>>,
     /// Cancelled when processes should no longer be restarted.
     ending: CancellationToken,
     /// Cancelled when processes must end without delay.
@@ -104,26 +123,48 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts the processes and reports their crashes to `exits`. `status` is used to track the
-    /// run's progress.
-    pub(crate) fn start(
-        roles: Vec<ProcessSpec>,
-        exits: &mpsc::UnboundedSender<ProcessExit>,
-        status: &watch::Receiver<Arc<RunStatus>>,
+    /// The exits of processes are reported to `exits`. `status` is used to track the run's progress.
+    pub(crate) fn new(
+        exits: mpsc::UnboundedSender<ProcessExit>,
+        status: watch::Receiver<Arc<RunStatus>>,
     ) -> Self {
-        let (ending, now) = (CancellationToken::new(), CancellationToken::new());
-        let start = |role| {
-            let (exits, status) = (exits.clone(), status.clone());
-            let task = keep_running(role, exits, status, ending.clone(), now.clone());
-            threads::spawn(task)
-        };
-        let tasks = roles.into_iter().map(start).collect();
-        Self { tasks, ending, now }
+        Self {
+            processes: Arc::default(),
+            exits,
+            status,
+            ending: CancellationToken::new(),
+            now: CancellationToken::new(),
+        }
+    }
+
+    fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Supervised>> {
+        self.processes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// An earlier process of the same name must have been reported as [`ExitKind::Ended`].
+    pub(crate) fn start(&self, role: ProcessSpec) {
+        let name = role.name.clone();
+        let ending = self.ending.child_token();
+        let (supervisor, own_ending) = (self.clone(), ending.clone());
+        let task = threads::spawn(async move {
+            let cause = supervisor.keep_running(&role, &own_ending).await;
+            supervisor.report(&role, &cause, ExitKind::Ended);
+        });
+        self.processes().insert(name, Supervised { task, ending });
     }
 
     /// Stops restarting processes that exit.
     pub(crate) fn expect_end(&self) {
         self.ending.cancel();
+    }
+
+    /// Stops restarting one process. If it doesn't exit soon, it gets SIGTERM and then SIGKILL.
+    pub(crate) fn expect_end_of(&self, name: &str) {
+        if let Some(process) = self.processes().get(name) {
+            process.ending.cancel();
+        }
     }
 
     /// Waits for all processes, which must already have received a stop command. Slow ones get
@@ -133,65 +174,91 @@ impl Supervisor {
         if at_once {
             self.now.cancel();
         }
-        for task in self.tasks {
-            let _ = task.await;
+        let processes = std::mem::take(&mut *self.processes());
+        for process in processes.into_values() {
+            let _ = process.task.await;
         }
+    }
+
+    fn report(&self, role: &ProcessSpec, cause: &str, kind: ExitKind) {
+        let _ = self.exits.send(ProcessExit {
+            name: role.name.clone(),
+            cause: cause.to_owned(),
+            kind,
+        });
+    }
+
+    /// Returns the cause of the process's last exit.
+    async fn keep_running(&self, role: &ProcessSpec, ending: &CancellationToken) -> String {
+        let mut policy = RestartPolicy::default();
+        let mut cause = "it was told to exit".to_owned();
+        while !ending.is_cancelled() {
+            let (started, kills) = (Instant::now(), memory_kills());
+            let exit = match spawn(role) {
+                Ok(mut child) => tokio::select! {
+                    biased;
+                    exit = child.wait() => exit.map_err(|error| format!("can't be waited for: {error}")),
+                    () = ending.cancelled() => {
+                        end(&mut child, &self.now).await;
+                        break;
+                    }
+                },
+                Err(error) => Err(format!("Tina's binary can't be started: {error}")),
+            };
+            let code = exit.as_ref().ok().and_then(ExitStatus::code);
+            let end = match exit {
+                Ok(status) => describe(status, memory_kills() > kills),
+                Err(error) => error,
+            };
+            cause = own_error(role, code).unwrap_or_else(|| end.clone());
+
+            // A restart would fail again, while the run went on with fewer GPUs.
+            if code == Some(WRONG_RESULTS_EXIT_STATUS.into()) {
+                self.report(role, &cause, ExitKind::GivenUp(wrong_results(role)));
+                break;
+            }
+            if ending.is_cancelled() || has_left(&self.status.borrow(), &role.name) {
+                break;
+            }
+
+            let (name, lived) = (&role.name, started.elapsed());
+            let note = format!("{name} ended after {:.1} s: {end}", lived.as_secs_f64());
+            tracing::warn!("{note}");
+            // An error is ignored, because the run doesn't depend on its log.
+            let _ = open_log(&role.log).and_then(|mut log| writeln!(log, "[supervisor] {note}"));
+            let done = done(&self.status.borrow());
+            let Some(pause) = policy.died(lived, done) else {
+                let text = keeps_crashing(role, policy, &end);
+                self.report(role, &cause, ExitKind::GivenUp(text));
+                break;
+            };
+            let text = format!("{note}; it was started again");
+            self.report(role, &cause, ExitKind::Restarted(text));
+            ending.run_until_cancelled(sleep(pause)).await;
+        }
+        cause
     }
 }
 
-async fn keep_running(
-    role: ProcessSpec,
-    exits: mpsc::UnboundedSender<ProcessExit>,
-    status: watch::Receiver<Arc<RunStatus>>,
-    ending: CancellationToken,
-    now: CancellationToken,
-) {
-    let mut policy = RestartPolicy::default();
-    while !ending.is_cancelled() {
-        let (started, kills) = (Instant::now(), memory_kills());
-        let end = match spawn(&role) {
-            Ok(mut child) => {
-                tokio::select! {
-                    biased;
-                    status = child.wait() => match status {
-                        // A restart would fail again, while the run went on with fewer GPUs.
-                        Ok(status) if status.code() == Some(WRONG_RESULTS_EXIT_STATUS.into()) => {
-                            let _ = exits.send(ProcessExit::GivenUp(wrong_results(&role)));
-                            return;
-                        }
-                        Ok(status) => describe(status, memory_kills() > kills),
-                        Err(error) => format!("can't be waited for: {error}"),
-                    },
-                    () = ending.cancelled() => return end(&mut child, &now).await,
-                }
-            }
-            Err(error) => format!("Tina's binary can't be started: {error}"),
-        };
-        if ending.is_cancelled() || has_left(&status.borrow(), &role.name) {
-            return;
-        }
-        let (name, lived) = (&role.name, started.elapsed());
-        let note = format!("{name} ended after {:.1} s: {end}", lived.as_secs_f64());
-        tracing::warn!("{note}");
-        // An error is ignored, because the run doesn't depend on its log.
-        let _ = open_log(&role.log).and_then(|mut log| writeln!(log, "[supervisor] {note}"));
-        let done = done(&status.borrow());
-        let Some(pause) = policy.died(lived, done) else {
-            let how_often = if policy.crashes_without_progress >= MAX_CRASHES_WITHOUT_PROGRESS {
-                format!("{MAX_CRASHES_WITHOUT_PROGRESS} times without completing a step in between")
-            } else {
-                let seconds = EARLY_CRASH_WINDOW.as_secs();
-                format!("{MAX_EARLY_CRASHES} times in a row within {seconds} s of its start")
-            };
-            let (log, lines) = (role.log.display(), last_lines(&role.log));
-            let text = format!("{name} died {how_often} ({end}); the end of {log}:\n{lines}");
-            let _ = exits.send(ProcessExit::GivenUp(text));
-            return;
-        };
-        let text = format!("{note}; it was started again");
-        let _ = exits.send(ProcessExit::Restarted(text));
-        ending.run_until_cancelled(sleep(pause)).await;
+/// Returns the message that a process has printed last, if its exit code says that it has failed.
+fn own_error(role: &ProcessSpec, code: Option<i32>) -> Option<String> {
+    if code != Some(1) && code != Some(WRONG_RESULTS_EXIT_STATUS.into()) {
+        return None;
     }
+    let lines = format!("\n{}", last_lines(&role.log));
+    let (_, error) = lines.rsplit_once("\nerror: ")?;
+    Some(Vec::from_iter(error.split_whitespace()).join(" "))
+}
+
+fn keeps_crashing(role: &ProcessSpec, policy: RestartPolicy, end: &str) -> String {
+    let how_often = if policy.crashes_without_progress >= MAX_CRASHES_WITHOUT_PROGRESS {
+        format!("{MAX_CRASHES_WITHOUT_PROGRESS} times without completing a step in between")
+    } else {
+        let seconds = EARLY_CRASH_WINDOW.as_secs();
+        format!("{MAX_EARLY_CRASHES} times in a row within {seconds} s of its start")
+    };
+    let (name, log, lines) = (&role.name, role.log.display(), last_lines(&role.log));
+    format!("{name} died {how_often} ({end}); the end of {log}:\n{lines}")
 }
 
 fn wrong_results(role: &ProcessSpec) -> String {
@@ -334,16 +401,19 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (exited, mut exits) = mpsc::unbounded_channel();
         let role = shell(folder.path(), "echo token=$TINA_TOKEN >&2; exit 7");
-        let supervisor = Supervisor::start(vec![role], &exited, &no_step());
+        let supervisor = Supervisor::new(exited, no_step());
+        supervisor.start(role);
         let mut restarts = 0;
         let text = loop {
             match timeout(Duration::from_secs(20), exits.recv())
                 .await
                 .unwrap()
                 .unwrap()
+                .kind
             {
-                ProcessExit::Restarted(_) => restarts += 1,
-                ProcessExit::GivenUp(text) => break text,
+                ExitKind::Restarted(_) => restarts += 1,
+                ExitKind::GivenUp(text) => break text,
+                ExitKind::Ended => panic!("nobody was told why"),
             }
         };
         assert_eq!(restarts, MAX_EARLY_CRASHES - 1);
@@ -363,7 +433,8 @@ mod tests {
             "trap '' TERM; echo ready; while :; do sleep 0.1; done",
         );
         let log = role.log.clone();
-        let supervisor = Supervisor::start(vec![role], &exited, &no_step());
+        let supervisor = Supervisor::new(exited, no_step());
+        supervisor.start(role);
         while !std::fs::read_to_string(&log)
             .unwrap_or_default()
             .contains("ready")

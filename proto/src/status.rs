@@ -43,7 +43,7 @@ impl std::ops::Add for PhaseTimes {
 
 impl WorkerState {
     /// Every state that a worker can be in.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::Loading,
         Self::Syncing,
         Self::Ready,
@@ -52,6 +52,8 @@ impl WorkerState {
         Self::Refused,
         Self::Left,
         Self::Lost,
+        Self::Draining,
+        Self::Standby,
     ];
 
     pub fn name(self) -> &'static str {
@@ -65,6 +67,8 @@ impl WorkerState {
             Self::Refused => "refused",
             Self::Left => "left",
             Self::Lost => "lost",
+            Self::Draining => "draining",
+            Self::Standby => "standby",
         }
     }
 }

@@ -263,8 +263,15 @@ fn config_on_this_machine(config: &RunConfig, options: &WorkerOptions) -> RunCon
         config.learner.rank_devices = Some(Vec::new());
         workers.clear();
     }
-    if workers.iter().all(|worker| worker.device != options.device) {
-        // This worker was started manually and isn't in the config, so add it to the memory plan.
+
+    // A worker that was started manually or by an operator may be missing from the memory plan.
+    let planned = workers.iter().filter(|one| one.device == options.device);
+    let planned = planned.count();
+    if planned == 0 {
+        // Otherwise it would be taken for a part of the learner's process.
+        config.rollout.share_model = false;
+    }
+    for _ in planned..options.workers_on_device {
         workers.push(WorkerSection {
             device: options.device,
             slots: options.slots,

@@ -53,6 +53,8 @@ pub struct WorkerOptions {
     pub device: DeviceName,
     /// How many sequences are sampled at a time. `None` leaves that to the coordinator's config.
     pub slots: Option<u32>,
+    /// How many workers divide the device's memory, if that is more than the run's config says.
+    pub workers_on_device: usize,
     /// The updates of the learner or rank that is colocated in this process, if there is one. The
     /// two then share one copy of the model, and sampling pauses while an update needs the device.
     pub colocated: Option<Updates>,
@@ -73,6 +75,7 @@ impl WorkerOptions {
             worker_id: worker_id.into(),
             device: DeviceName::Cpu,
             slots: None,
+            workers_on_device: 1,
             colocated: None,
             model: None,
             is_supervised: false,
@@ -81,8 +84,8 @@ impl WorkerOptions {
     }
 }
 
-/// Runs a rollout worker. Returns `Ok` when the run is over or `shutdown` completes, and an error
-/// if the coordinator ends the worker earlier or if waiting would not help.
+/// Runs a rollout worker. Returns `Ok` when the run is over, the worker is drained or `shutdown`
+/// completes, and an error if the coordinator ends the worker earlier or if waiting would not help.
 pub async fn run(
     options: WorkerOptions,
     shutdown: impl Future<Output = ()> + Send,

@@ -6,4 +6,5 @@ mod joining;
 mod learner_ranks;
 mod membership;
 mod pipelining;
+mod scaling;
 mod training;

@@ -105,6 +105,14 @@ fn slow_workers_sample_on_two_gpus_as_documented() {
             .collect();
         devices.sort();
         assert_eq!(devices, ["cuda:0", "cuda:1"]);
+
+        // In the paper's layout, the retired worker shares the process of a rank that must go on.
+        let scale = commands(README, "control scale")[0].replace("local-gpus", name);
+        let scaled = typed(&bench, &scale).output().unwrap();
+        assert!(scaled.status.success(), "{scaled:?}");
+        up.wait_for("a step that one worker sampled", |now| {
+            now.step > status.step + 1 && now.tail.last().unwrap().workers.len() == 1
+        });
         let stop = typed(&bench, &format!("tina control stop runs/{name}")).output();
         assert!(stop.unwrap().status.success());
         up.finish().summary_of_stopped();

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from configs import GRADER
+from scaling import SCALING_EVENTS, SCALING_ORDERS, Scaling, change_workers, draw_scaling
 from schema import Settings
 from shell import Process, Shell
 
@@ -29,6 +30,7 @@ EVENTS = {
     "limit outage": 0.3,
     "limit no-workers": 0.3,
     "no-workers terminate": 0.3,
+    **SCALING_EVENTS,
 }
 STARTED = "coordinator at "
 MEASURING = "data.pass_rate: sampling"
@@ -43,6 +45,7 @@ class Event:
     options: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
     is_pause_ignored: bool = False
+    scaling: Scaling = field(default_factory=Scaling)
 
     def explains(self, output: str) -> bool:
         """Whether this event has ended a command before its run began."""
@@ -55,6 +58,7 @@ def draw_event(rng: Random, config: Settings, step: int, spent_seconds: float) -
     possible = [orders for orders in EVENTS if has_service or "outage" not in orders]
     (orders,) = rng.choices(possible, [EVENTS[orders] for orders in possible])
     event = Event(orders.split(), rng.choice([0, 1, 1, 2, 3]))
+    event.scaling = draw_scaling(rng, event.orders)
     if "stop-after" in event.orders:
         event.options = ["--stop-after", str(step + rng.randint(1, 3))]
     if "outage" in event.orders:
@@ -90,6 +94,8 @@ def carry_out(event: Event, shell: Shell, process: Process, folder: str) -> None
             shell.query("control", order, folder)
         if order == "pause":
             event.is_pause_ignored = not pauses_or_ends(shell, process, folder)
+        elif order in SCALING_ORDERS:
+            change_workers(order, event.scaling, shell, folder)
         elif order == "terminate":
             process.child.terminate()
         elif order == "kill":

@@ -91,6 +91,10 @@ def a_pause_takes_effect(attempt: Attempt) -> Iterator[str]:
         yield "the status never says so"
 
 
+def scaling_takes_effect(attempt: Attempt) -> Iterator[str]:
+    yield from attempt.event.scaling.violations
+
+
 def budgets_hold(attempt: Attempt) -> Iterator[str]:
     """On a busy machine any step may take longer than predicted, so this counts steps instead of seconds."""
     settings = attempt.after.settings
@@ -205,6 +209,7 @@ def settings_take_effect(attempt: Attempt) -> Iterator[str]:
 INVARIANTS = [
     the_end_has_a_cause,
     a_pause_takes_effect,
+    scaling_takes_effect,
     budgets_hold,
     replay_gives_the_recorded_adapter,
     no_adapter_is_lost,

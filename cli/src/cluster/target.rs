@@ -62,6 +62,11 @@ impl Target {
         self.run_dir.as_deref().map(arguments::run_folder)
     }
 
+    /// Whether the user has named no run, so that the default address is tried.
+    pub(crate) fn is_default(&self) -> bool {
+        self.run_dir.is_none() && self.flags.coordinator.is_none() && self.flags.join_file.is_none()
+    }
+
     /// clap doesn't compare the flags before a subcommand with the arguments after it.
     fn check_conflicts(&self) -> Result<(), UsageError> {
         let has_join_file = self.flags.join_file.is_some();

@@ -1,6 +1,7 @@
 //! `tina control`: the commands with which an operator changes a running job.
 
 mod run_state;
+mod workers;
 
 use self::run_state::Order;
 use crate::{
@@ -8,7 +9,7 @@ use crate::{
     cluster::target::{Target, TargetFlags},
 };
 
-/// Pause, resume or stop a run
+/// Pause, resume, stop or change a running job
 #[derive(Debug, clap::Args)]
 #[command(mut_args = |flag| flag.global(true))]
 pub(crate) struct Args {
@@ -27,6 +28,8 @@ enum Action {
     Resume(Target),
     /// Finish the current step, save a checkpoint, and end the run
     Stop(Target),
+    Scale(workers::ScaleArgs),
+    Drain(workers::DrainArgs),
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -34,5 +37,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         Action::Pause(target) => run_state::run(target, Order::Pause).await,
         Action::Resume(target) => run_state::run(target, Order::Resume).await,
         Action::Stop(target) => run_state::run(target, Order::Stop).await,
+        Action::Scale(args) => workers::scale(args).await,
+        Action::Drain(args) => workers::drain(args).await,
     }
 }

@@ -32,6 +32,9 @@ pub(crate) struct Args {
     /// rollout.slots]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     slots: Option<u32>,
+    /// The number of the run's workers that share this worker's device, including this one
+    #[arg(long, value_name = "N", hide = true, default_value_t = 1)]
+    workers_on_device: u8,
 }
 
 impl Args {
@@ -49,6 +52,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let options = WorkerOptions {
         device: join.device,
         slots: args.slots,
+        workers_on_device: args.workers_on_device.into(),
         model: args.model.clone(),
         is_supervised: join.exit_with_parent.is_some(),
         give_up_after: join.reconnect.timeout(),

@@ -89,7 +89,13 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
             Ok(())
         };
     }
-    show(find(&args.target).await?.status(), format)
+    match find(&args.target).await {
+        Ok(source) => show(source.status(), format),
+        Err(error) if args.target.is_default() && error.is::<Unreachable>() => {
+            Err(list::suggest_runs(Path::new("runs"), error, format))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Asks the run's coordinator if there is one, and otherwise reads the run's folder.

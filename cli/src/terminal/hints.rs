@@ -42,6 +42,8 @@ fn equivalent_command(word: &str) -> Option<&'static str> {
     Some(match word {
         "start" | "fit" | "finetune" | "sft" | "grpo" => "`tina up CONFIG`",
         "stop" | "down" | "kill" | "cancel" => "`tina control stop RUN`",
+        "scale" => "`tina control scale RUN --device DEVICES`",
+        "drain" => "`tina control drain RUN --worker ID`",
         "pause" => "`tina control pause RUN`",
         "resume" | "continue" => {
             "`tina up CONFIG --resume`, or `tina control resume RUN` if the run is paused"

@@ -7,7 +7,7 @@
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
 //! operator and of the stop policy, and ends the run. `replay` sends recorded steps to the learner again.
-//! `advantages` calls the user's advantage function.
+//! `advantages` calls the user's advantage function. `scaling` starts and ends local workers.
 //! `setup` starts the components of a training run or an evaluation. `evaluation` records its results.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
@@ -19,6 +19,7 @@ mod evaluation;
 mod execute;
 mod pacing;
 mod replay;
+mod scaling;
 mod scoring;
 mod setup;
 
@@ -51,7 +52,7 @@ use tokio::{
     time::Instant,
 };
 
-pub(super) use self::setup::Channels;
+pub(super) use self::{scaling::LocalProcesses, setup::Channels};
 use super::{
     caller::{Caller, CallerCommand, FinishedRollout},
     episodes::Episodes,
@@ -113,6 +114,8 @@ pub(super) struct EventLoop {
     /// Events that resulted from executing commands and still have to be passed to the scheduler.
     pending: VecDeque<Event>,
     roles: Roles,
+    processes: LocalProcesses,
+    orders: scaling::OpenOrders,
     reporter: Reporter,
     policies: Policies,
     /// The digest of the base model that the adapter of `lora.init_from` was trained on.
@@ -186,10 +189,7 @@ impl EventLoop {
                         self.handle(Event::Stop(requests.first_cause()));
                     }
                 }
-                Some(exit) = exits.recv() => match exit {
-                    ProcessExit::Restarted(text) => self.reporter.keep_warning(&text),
-                    ProcessExit::GivenUp(reason) => self.fail(reason),
-                },
+                Some(exit) = exits.recv() => self.process_exited(exit),
                 _ = tick.tick() => {
                     self.timed(|this| this.handle(Event::Tick));
                     self.enforce_limit();
@@ -242,6 +242,7 @@ impl EventLoop {
                 self.handle(Event::LearnerHello(stream, address, hello));
             }
             Inbound::Order(order, address) => self.obey_operator(order, address),
+            Inbound::Scaling(order) => self.change_workers(order),
             Inbound::Note(text) => self.reporter.announce(text),
             Inbound::Refused(text) => self.reporter.warn(text),
             Inbound::Event(Event::Left(stream)) => {

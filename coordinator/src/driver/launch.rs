@@ -2,76 +2,124 @@
 //! the rollout workers. Each process gets the command-line arguments, TLS certificate and access
 //! token for its kind.
 
+use std::path::PathBuf;
+
 use tina_base::{Role, device::DeviceName};
-use tina_config::RunConfig;
+use tina_config::{Backend, RunConfig};
 use tina_net::{auth::role_token, tls::read_pem};
+use tina_prepare::Fallbacks;
 use tina_run::folder::RunFolder;
+use tina_scheduler::{LocalWorker, WorkerOrigin};
 
 use super::{CoordinatorError, PreparedRun};
-use crate::{services::ServiceError, supervise::ProcessSpec};
+use crate::{
+    services::{ServiceError, Services},
+    supervise::ProcessSpec,
+};
 
-/// Returns the id of a worker that the run starts locally.
-pub(super) fn worker_id(index: usize) -> String {
-    format!("worker-{index}")
+/// Returns, for each local learner rank, the index of the worker that shares its process.
+fn colocated_workers(prepared: &PreparedRun, config: &RunConfig) -> Vec<Option<usize>> {
+    if prepared.trains() {
+        config.colocated_workers()
+    } else {
+        Vec::new()
+    }
 }
 
-struct Launch<'a> {
-    config: &'a RunConfig,
-    folder: &'a RunFolder,
-    run_id: &'a str,
-    secret: Option<&'a str>,
-}
-
-/// Lists the processes to start for a coordinator at `url`. The list is empty if the user starts
-/// them manually.
-pub(super) fn processes(
-    prepared: &PreparedRun,
-    folder: &RunFolder,
-    run_id: &str,
-    url: &str,
-    secret: Option<&str>,
-) -> Result<Vec<ProcessSpec>, CoordinatorError> {
+/// Lists the workers that start with the run. Returns `None` if the user starts all processes.
+pub(super) fn local_workers(prepared: &PreparedRun) -> Option<Vec<LocalWorker>> {
     if !prepared.launches() {
-        return Ok(Vec::new());
+        return None;
     }
 
-    let config = &prepared.config_of_processes();
-    let launch = Launch {
-        config,
-        folder,
-        run_id,
-        secret,
-    };
-    let mut processes = Vec::new();
-    let mut colocated = Vec::new();
-    if prepared.trains() {
-        colocated = config.colocated_workers();
-        for (rank, device) in config.learner_devices().into_iter().enumerate() {
-            let mut process = match rank {
-                0 => launch.learner(url)?,
-                _ => launch.rank(rank, device, url)?,
-            };
-            if let Some(worker) = colocated[rank] {
-                launch.add_worker(&mut process, worker);
-            }
-            processes.push(process);
+    let config = prepared.config_of_processes();
+    let colocated = colocated_workers(prepared, &config);
+    let mut workers = Vec::new();
+    for (index, worker) in config.rollout.workers.iter().enumerate() {
+        let origin = if colocated.contains(&Some(index)) {
+            WorkerOrigin::Colocated
+        } else {
+            WorkerOrigin::Config
+        };
+        workers.push(LocalWorker::new(index, worker.device, origin));
+    }
+    Some(workers)
+}
+
+/// The type doesn't implement `Debug`, because it has the cluster's secret.
+pub(super) struct Launcher {
+    config: RunConfig,
+    fallbacks: Fallbacks,
+    run_dir: PathBuf,
+    run_id: String,
+    url: String,
+    secret: Option<String>,
+}
+
+impl Launcher {
+    pub(super) fn new(
+        prepared: &PreparedRun,
+        folder: &RunFolder,
+        run_id: &str,
+        services: &Services,
+    ) -> Self {
+        Self {
+            config: prepared.config_of_processes(),
+            fallbacks: prepared.fallbacks.clone(),
+            run_dir: folder.path().to_owned(),
+            run_id: run_id.to_owned(),
+            url: services.listener.local_url(),
+            secret: services.secret.clone(),
         }
     }
 
-    let workers = config.rollout.workers.iter().enumerate();
-    for (index, worker) in workers.filter(|(index, _)| !colocated.contains(&Some(*index))) {
-        let id = worker_id(index);
-        let args = ["rollout-worker", "--coordinator", url, "--id", &id];
-        processes.push(launch.process(Role::Worker, &id, worker.device, &args)?);
-    }
-    Ok(processes)
-}
+    /// Lists the processes that start with the run. The list is empty if the user starts them manually.
+    pub(super) fn processes(
+        &self,
+        prepared: &PreparedRun,
+    ) -> Result<Vec<ProcessSpec>, CoordinatorError> {
+        let mut processes = Vec::new();
+        if !prepared.launches() {
+            return Ok(processes);
+        }
 
-impl Launch<'_> {
-    fn learner(&self, url: &str) -> Result<ProcessSpec, ServiceError> {
+        let colocated = colocated_workers(prepared, &self.config);
+        let ranks = self.config.learner_devices().into_iter().zip(&colocated);
+        for (rank, (device, worker)) in ranks.enumerate() {
+            let mut process = match rank {
+                0 => self.learner()?,
+                _ => self.rank(rank, device)?,
+            };
+            if let Some(worker) = *worker {
+                self.add_worker(&mut process, worker);
+            }
+            processes.push(process);
+        }
+
+        let workers = self.config.rollout.workers.iter().enumerate();
+        for (index, worker) in workers.filter(|(index, _)| !colocated.contains(&Some(*index))) {
+            processes.push(self.worker(&LocalWorker::id_of(index), worker.device)?);
+        }
+        Ok(processes)
+    }
+
+    /// Renames a device as those of the config were, so that an operator can use the same names.
+    pub(super) fn with_backend(&self, device: DeviceName) -> DeviceName {
+        if self.config.model.backend == Backend::Torch || self.fallbacks.contains(device) {
+            return device.with_torch();
+        }
+        device
+    }
+
+    pub(super) fn worker(&self, id: &str, device: DeviceName) -> Result<ProcessSpec, ServiceError> {
+        let args = ["rollout-worker", "--coordinator", &self.url, "--id", id];
+        self.process(Role::Worker, id, device, &args)
+    }
+
+    fn learner(&self) -> Result<ProcessSpec, ServiceError> {
         let learner = &self.config.learner;
         let cluster = &self.config.cluster;
-        let mut args = vec!["learner", "--coordinator", url];
+        let mut args = vec!["learner", "--coordinator", &self.url];
         if learner.ranks > 1 {
             args.extend(["--ranks-listen", &learner.ranks_listen]);
             if let (Some(cert), Some(key)) = (&cluster.tls_cert, &cluster.tls_key) {
@@ -87,27 +135,22 @@ impl Launch<'_> {
         self.process(Role::Learner, "learner", learner.device, &args)
     }
 
-    fn rank(
-        &self,
-        rank: usize,
-        device: DeviceName,
-        url: &str,
-    ) -> Result<ProcessSpec, ServiceError> {
-        let run = self.folder.path().to_string_lossy();
+    fn rank(&self, rank: usize, device: DeviceName) -> Result<ProcessSpec, ServiceError> {
+        let run = self.run_dir.to_string_lossy();
         let id = format!("learner-rank-{rank}");
         let mut args = vec!["learner-rank", "--run", &run, "--id", &id];
         // Only a colocated worker connects to the coordinator.
-        args.extend(["--worker-coordinator", url]);
+        args.extend(["--worker-coordinator", &self.url]);
         self.process(Role::Learner, &id, device, &args)
     }
 
     /// Colocates the rollout worker with this index in the process of a learner rank.
     fn add_worker(&self, process: &mut ProcessSpec, index: usize) {
         let option = "--rollout-worker".to_owned();
-        process.args.extend([option, worker_id(index)]);
+        process.args.extend([option, LocalWorker::id_of(index)]);
         // The process acts as both learner and worker, so it gets the shared secret and derives
         // both access tokens from it.
-        process.token = self.secret.map(str::to_owned);
+        process.token.clone_from(&self.secret);
     }
 
     /// Describes one local process. `args` is its subcommand and options, to which this function
@@ -138,8 +181,11 @@ impl Launch<'_> {
             name: name.to_owned(),
             program: tina_base::executable::own_command,
             args,
-            token: self.secret.map(|secret| role_token(secret, role)),
-            log: self.folder.log(name),
+            token: self
+                .secret
+                .as_deref()
+                .map(|secret| role_token(secret, role)),
+            log: RunFolder::log_in(&self.run_dir, name),
         })
     }
 }

@@ -57,7 +57,8 @@ use tokio_util::sync::CancellationToken;
 pub use self::events::{RunEvent, RunSummary};
 use self::{
     end_record::EndRecord,
-    event_loop::{Channels, EventLoop, TaskResult},
+    event_loop::{Channels, EventLoop, LocalProcesses, TaskResult},
+    launch::Launcher,
     overwritten::OverwrittenRun,
     shutdown::{GrpcTask, Shutdown},
 };
@@ -68,7 +69,7 @@ pub(crate) use self::{
 use crate::{
     CoordinatorError, StopRequests,
     services::{Inbound, ModelFiles, ServiceError, Services, Shared},
-    supervise::{ProcessSpec, Supervisor},
+    supervise::Supervisor,
 };
 
 /// Opens services and journal, runs the event loop to its end, and closes everything.
@@ -95,23 +96,32 @@ pub(crate) fn drive(
         let (inbound, mut arrivals) = mpsc::channel(1024);
         let spec = run_spec(&prepared, &folder, &resumed.run_id, longest, prefixes);
         let shared = shared_state(&prepared, spec, inbound, reports, &record, journal.clone());
+        let launcher = Launcher::new(&prepared, &folder, &resumed.run_id, &services);
+        let processes = launcher.processes(&prepared).inspect_err(failed)?;
         let serving = serve(&prepared, &folder, services, &shared, &events);
-        let (server, processes) = serving.await.inspect_err(failed)?;
+        let server = serving.await.inspect_err(failed)?;
 
         let (exited, exits) = mpsc::unbounded_channel();
         let statuses = status.subscribe();
+        let supervisor = Supervisor::new(exited, statuses.clone());
         let inherited = resumed.inherited_steps;
         let overwritten =
-            OverwrittenRun::delete_after_first_step(&folder, &journal, inherited, statuses.clone());
+            OverwrittenRun::delete_after_first_step(&folder, &journal, inherited, statuses);
         let channels = Channels {
             shared,
             status,
             events,
             results,
+            processes: LocalProcesses {
+                launcher,
+                supervisor: supervisor.clone(),
+            },
         };
         let event_loop = EventLoop::new(prepared, &folder, resumed, channels, started);
         let mut event_loop = event_loop.await.inspect_err(failed)?;
-        let supervisor = Supervisor::start(processes, &exited, &statuses);
+        for process in processes {
+            supervisor.start(process);
+        }
         let reason = event_loop
             .run(&mut arrivals, &mut received, exits, shutdown.clone())
             .await;
@@ -142,26 +152,23 @@ async fn bind(prepared: &PreparedRun) -> Result<Services, ServiceError> {
     Services::bind(&config.cluster).await
 }
 
-/// Starts the gRPC server and announces its address. Also returns the local processes that are to
-/// connect to it.
+/// Starts the gRPC server and announces its address.
 async fn serve(
     prepared: &PreparedRun,
     folder: &RunFolder,
     services: Services,
     shared: &Arc<Shared>,
     events: &mpsc::UnboundedSender<RunEvent>,
-) -> Result<(GrpcTask, Vec<ProcessSpec>), CoordinatorError> {
+) -> Result<GrpcTask, CoordinatorError> {
     let address = services.listener.address();
     let url = services.listener.local_url();
-    let secret = services.secret.as_deref();
-    let processes = launch::processes(prepared, folder, &shared.spec.run_id, &url, secret)?;
     folder.write_address(&url, prepared.config.cluster.advertise.as_deref())?;
 
     let stop = CancellationToken::new();
     let task = services.serve(shared.clone(), stop.clone()).await;
     let run_dir = folder.path().to_owned();
     let _ = events.send(RunEvent::Bound { address, run_dir });
-    Ok((GrpcTask { task, stop }, processes))
+    Ok(GrpcTask { task, stop })
 }
 
 /// Prepares the folder of a new, forked or resumed run, and records this start in it.

@@ -14,10 +14,10 @@ use tina_results::Comparison;
 use tina_results::statistics::mean;
 use tina_reward::RewardKind;
 use tina_run::{EndReason, folder::RunFolder, journal::ResumeState, sampling::sampling_params};
-use tina_scheduler::SchedulerPlan;
+use tina_scheduler::{LocalWorker, SchedulerPlan};
 use tina_scoring::NeedsCaller;
 
-use super::{PreparedRun, launch::worker_id, suites};
+use super::{PreparedRun, suites};
 use crate::services::Limits;
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
@@ -357,7 +357,7 @@ pub(super) fn slots_of(config: &RunConfig, worker: &str) -> u32 {
         .workers
         .iter()
         .enumerate()
-        .find(|(index, _)| worker_id(*index) == worker)
+        .find(|(index, _)| LocalWorker::id_of(*index) == worker)
         .and_then(|(_, section)| section.slots)
         .unwrap_or_else(|| config.slots())
 }

@@ -88,6 +88,14 @@ impl Roles {
         }
     }
 
+    /// Tells a drained worker to exit with success, so that nothing restarts it.
+    pub(super) fn dismiss(&mut self, stream: StreamId) {
+        if let Some(outbox) = self.workers.remove(&stream) {
+            let reason = "an operator has drained this worker".to_owned();
+            outbox.finish(to_worker(ToWorker::Stop(WorkerStop { reason, over: true })));
+        }
+    }
+
     /// Tells all processes to exit. `over` means that the run has ended permanently, so the
     /// processes should not be replaced. If another run follows on the same address, workers are
     /// only disconnected.

@@ -225,12 +225,15 @@ pub(super) fn check_hello(
     version: &str,
     device: Option<&v1::DeviceInfo>,
 ) -> Result<(), MessageError> {
-    let is_printable = !name.is_empty() && !name.chars().any(char::is_control);
-    if !is_printable || name.len() > MAX_NAME {
+    if !is_valid_name(name) {
         return Err(MessageError::InvalidName);
     }
     check_build(version)?;
     check_device(device)
+}
+
+pub(super) fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_NAME).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
 fn check_text(what: &'static str, text: &str) -> Result<(), MessageError> {

@@ -3,7 +3,7 @@
 //!
 //! - [`Services`] owns the listening port and its access rules.
 //! - `streams` serves the workers and the learner, `adapters` serves weight sync, `models` the base
-//!   model, `status` status and control requests, and `reflection` the description of the API.
+//!   model, `status` and `scaling` status and control requests, and `reflection` the description of the API.
 //! - [`Limits`] validates messages against the run's config, and `messages` converts them to
 //!   events.
 
@@ -12,6 +12,7 @@ mod limits;
 mod messages;
 mod models;
 mod reflection;
+mod scaling;
 mod status;
 mod streams;
 
@@ -57,6 +58,7 @@ use self::reflection::LazyReflection;
 pub use self::{
     limits::{Limits, MessageError},
     models::ModelFiles,
+    scaling::{ReplySender, ScalingOrder, WorkerChange},
     status::Order,
     streams::{Inbound, Outbox},
 };

@@ -17,7 +17,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{Inbound, Service};
+use super::{Inbound, Service, scaling::Replies};
 
 #[derive(Clone, Copy, Debug)]
 pub enum Order {
@@ -188,6 +188,17 @@ impl status_server::Status for Service {
 
 #[tonic::async_trait]
 impl control_server::Control for Service {
+    type ScaleStream = Replies;
+    type DrainStream = Replies;
+
+    async fn scale(&self, request: Request<v1::ScaleRequest>) -> Result<Response<Replies>, Status> {
+        self.order_scale(request).await
+    }
+
+    async fn drain(&self, request: Request<v1::DrainRequest>) -> Result<Response<Replies>, Status> {
+        self.order_drain(request).await
+    }
+
     async fn pause(
         &self,
         request: Request<ControlRequest>,

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{MessageError, Order, Service, Shared, limits::check_hello};
+use super::{MessageError, Order, ScalingOrder, Service, Shared, limits::check_hello};
 
 /// The capacity of a worker's command queue.
 const WORKER_OUTBOX: usize = 4096;
@@ -110,6 +110,7 @@ pub enum Inbound {
     Refused(String),
     /// An operator's order, with the address that it came from.
     Order(Order, Option<IpAddr>),
+    Scaling(ScalingOrder),
     /// A line to show to the user.
     Note(String),
     Event(Event),

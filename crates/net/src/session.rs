@@ -135,6 +135,8 @@ pub enum End<E> {
     Shutdown,
     /// The stream broke, and reconnecting may help.
     Lost(String),
+    /// The server has turned this client away for a reason that may pass.
+    NotAdmitted(String),
     /// A permanent error occurred, so reconnecting would not help.
     Failed(E),
 }
@@ -168,6 +170,13 @@ pub enum SessionError {
     Tls {
         server: String,
         role: &'static str,
+        reason: String,
+    },
+    #[error("{server} has not admitted this {role} for {seconds} s: {reason}")]
+    NotAdmitted {
+        server: String,
+        role: &'static str,
+        seconds: u64,
         reason: String,
     },
     #[error(
@@ -214,11 +223,12 @@ pub async fn run<R: Role>(
     let mut last_contact = Instant::now();
     loop {
         let (welcomed, end) = run_session(role, shutdown.as_mut()).await;
+        let has_answered = matches!(end, End::NotAdmitted(_));
         let last = match end {
             End::Stopped(reason) => return Ok(Exit::RunOver(reason)),
             End::Shutdown => return Ok(Exit::Shutdown),
             End::Failed(error) => return Err(error),
-            End::Lost(why) => why,
+            End::Lost(why) | End::NotAdmitted(why) => why,
         };
         if welcomed {
             last_contact = Instant::now();
@@ -231,6 +241,14 @@ pub async fn run<R: Role>(
             }));
         }
         let (server, away) = (role.server(), last_contact.elapsed());
+        if away >= give_up_after && has_answered {
+            return Err(R::Error::from(SessionError::NotAdmitted {
+                server,
+                role: R::NAME,
+                seconds: away.as_secs(),
+                reason: last,
+            }));
+        }
         if away >= give_up_after {
             return Err(R::Error::from(SessionError::Away {
                 server,
@@ -241,10 +259,14 @@ pub async fn run<R: Role>(
         }
         let wait = backoff.next_wait();
         let wait_ms = wait.as_millis() as u64;
-        warn!(
-            why = last,
-            wait_ms, "no contact with {server}; reconnecting"
-        );
+        if has_answered {
+            warn!(wait_ms, "{server} says: {last}; trying again");
+        } else {
+            warn!(
+                why = last,
+                wait_ms, "no contact with {server}; reconnecting"
+            );
+        }
         tokio::select! {
             biased;
             () = shutdown.as_mut() => return Ok(Exit::Shutdown),
@@ -276,7 +298,7 @@ async fn run_session<R: Role>(
     let last_message = match &end {
         End::Failed(error) => R::error_message(error),
         End::Shutdown => R::goodbye(),
-        End::Stopped(_) | End::Lost(_) => None,
+        End::Stopped(_) | End::Lost(_) | End::NotAdmitted(_) => None,
     };
     if let Some(message) = last_message {
         session.close_with(message).await;
@@ -388,6 +410,9 @@ impl<R: Role> Session<R> {
 /// Classifies the status that ended a stream as a permanent rejection or a lost connection.
 fn ended<R: Role>(server: String, status: Status, welcomed: bool) -> End<R::Error> {
     if !R::is_refusal(status.code(), welcomed) {
+        if status.code() == Code::Aborted && !welcomed {
+            return End::NotAdmitted(reason(&status));
+        }
         return End::Lost(reason(&status));
     }
     let (role, status) = (R::NAME, Box::new(status));

@@ -58,6 +58,8 @@ pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
 /// The conversation log of `tina serve --keep-conversations`.
 pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
+const LOGS: &str = "logs";
+
 /// The subfolder in which an overwritten run is kept until its successor has completed a step.
 const OVERWRITTEN_RUN: &str = "overwritten-run";
 
@@ -84,7 +86,7 @@ const RUN_FILES: &[&str] = &[
     "learner.addr",
     ADAPTERS,
     CHECKPOINTS,
-    "logs",
+    LOGS,
     "report.html",
     TENSORBOARD,
     "wandb",
@@ -367,11 +369,15 @@ impl RunFolder {
 
     /// Returns the log directory, which has one file per process.
     pub fn logs(&self) -> PathBuf {
-        self.path.join("logs")
+        self.path.join(LOGS)
     }
 
     pub fn log(&self, role: &str) -> PathBuf {
-        self.logs().join(format!("{role}.log"))
+        Self::log_in(&self.path, role)
+    }
+
+    pub fn log_in(run_dir: &Path, role: &str) -> PathBuf {
+        run_dir.join(LOGS).join(format!("{role}.log"))
     }
 
     /// Generates a unique run id. It is only a label and doesn't affect any results.

@@ -113,7 +113,7 @@ impl Scheduler {
             return None;
         }
 
-        let is_ready = worker.is_usable() && !worker.health.in_backoff(self.now);
+        let is_ready = worker.takes_work() && !worker.health.in_backoff(self.now);
         let is_draining = self.plan.drain && worker.loaded != self.policy();
         let fits =
             is_ready && !is_draining && round.allowed_versions.allows(version, &self.done.versions);

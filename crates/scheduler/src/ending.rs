@@ -155,7 +155,7 @@ impl Scheduler {
             Some(round) => round.needs_workers(),
             None => self.next_round().is_some() && !self.next_step_is_offline_sft(),
         };
-        needs_workers && self.workers.open.is_empty()
+        needs_workers && self.workers.on_duty().next().is_none()
     }
 
     /// Whether a step or evaluation remains.

@@ -17,6 +17,7 @@
 //! - `policy` has the policy version to sample with, and the log-prob check that verifies weight sync.
 //!   `numerics` says when those must be equal, and `direct` schedules weight sync over NCCL.
 //! - `ending` decides what a pause, a stop or an early end means for the open steps, and keeps the reason.
+//! - `scaling` starts and drains workers on an operator's request.
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
 //! - `deadlines` enforces timeouts, `timeline` records where the time goes, and `snapshot` builds
 //!   status reports.
@@ -41,6 +42,7 @@ mod numerics;
 mod pacing;
 mod policy;
 mod rounds;
+mod scaling;
 #[cfg(test)]
 mod simulation;
 mod snapshot;
@@ -61,6 +63,10 @@ use tina_results::{RestoredState, end::EndReason};
 pub use self::{
     address::{Address, StreamId},
     rounds::episodes::{call_ids, episode_of},
+    scaling::{
+        DeviceList, LocalWorker, RequestId, ScalingCommand, ScalingError, ScalingEvent,
+        WorkerOrigin,
+    },
     stop_policy::{
         RunProgress, Standstill, StepCounts, StopDecision, StopMessage, StopPolicy, StopTime,
     },
@@ -71,6 +77,7 @@ use self::{
     learner::{Batch, Learner},
     policy::Policy,
     rounds::{History, Rounds, round::Round},
+    scaling::Scaling,
     timeline::Timeline,
     workers::{Worker, Workers, membership::Departure},
 };
@@ -80,6 +87,7 @@ pub struct Scheduler {
     plan: SchedulerPlan,
     now: Duration,
     workers: Workers,
+    scaling: Scaling,
     rounds: Rounds,
     learner: Option<Learner>,
     batch: Option<Batch>,
@@ -184,11 +192,13 @@ impl Scheduler {
             Event::RankingEnded => self.timeline.is_ranking = false,
             Event::TrainUntil(step) => self.allowed_steps = step,
             Event::Evaluate => self.request_evaluation(),
+            Event::Scaling(event) => self.scaling_event(event),
             Event::Tick => self.check_deadlines(),
             Event::Pause => self.paused = self.stop_request.is_none(),
             Event::Resume => self.paused = false,
             Event::Stop(cause) => self.stop(cause),
         }
+        self.advance_scaling();
         self.advance();
         self.update_lanes();
         out.append(&mut self.out);

@@ -7,7 +7,7 @@ use tina_results::end::EndReason;
 use crate::{
     Scheduler,
     rounds::round::Round,
-    workers::{Worker, condition::WorkerCondition},
+    workers::{Worker, condition::WorkerCondition, duty::Duty},
 };
 
 impl Scheduler {
@@ -133,6 +133,10 @@ impl Scheduler {
     fn worker_condition<'a>(&self, worker: &'a Worker) -> WorkerCondition<'a> {
         if let Some(reason) = &worker.refused {
             WorkerCondition::Refused(reason)
+        } else if worker.duty == Duty::Draining {
+            WorkerCondition::Draining
+        } else if worker.duty == Duty::Standby {
+            WorkerCondition::Standby
         } else if worker.model_digest.is_none() {
             WorkerCondition::Loading
         } else if let Some(error) = &worker.load_error {
@@ -197,8 +201,8 @@ impl Scheduler {
             let reason = known.or_else(|| Some(worker.health.failure_status()?.to_string()))?;
             Some(format!("no worker can sample; {}: {reason}", worker.id))
         });
-        let mut workers = self.workers.open.values();
-        let awaited = if self.workers.open.is_empty() {
+        let mut workers = self.workers.on_duty().peekable();
+        let awaited = if workers.peek().is_none() {
             "waiting for a rollout worker to connect"
         } else if workers.all(|worker| worker.model_digest.is_none()) {
             "the rollout workers are loading the model"

@@ -6,6 +6,7 @@ mod ending;
 mod learner;
 mod pacing;
 mod progress;
+mod scaling;
 
 use std::sync::Arc;
 

@@ -11,7 +11,10 @@ use tina_results::{
     end::{EndReason, StopCause},
 };
 
-use crate::address::{Address, StreamId};
+use crate::{
+    address::{Address, StreamId},
+    scaling::{ScalingCommand, ScalingEvent},
+};
 
 /// The work of a run, and its timeouts.
 #[derive(Clone, Debug, Default)]
@@ -175,6 +178,7 @@ pub enum Event {
     TrainUntil(u64),
     /// The caller of a paced run requests an evaluation of the newest policy version.
     Evaluate,
+    Scaling(ScalingEvent),
     Tick,
     Pause,
     Resume,
@@ -286,6 +290,7 @@ pub enum Command {
     /// Replace the newest policy version, and cancel and discard all work after it. The learner repeated
     /// that version's step and got a different adapter, because its arithmetic isn't deterministic.
     Rollback(Version),
+    Scaling(ScalingCommand),
     /// Log a join or departure of a worker or the learner, and show it to the user.
     Announce(String),
     /// Log a warning, and show it to the user.

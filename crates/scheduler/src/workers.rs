@@ -6,10 +6,11 @@
 //!
 //! - `health` handles workers that fail, and `probe_history` those that ignore updates.
 //! - `membership` announces joins and departures, and `condition` is a worker's state in reports.
-//! - `activity` measures how a worker spends its time.
+//! - `activity` measures how a worker spends its time, and `duty` drains it.
 
 pub(crate) mod activity;
 pub(crate) mod condition;
+pub(crate) mod duty;
 pub(crate) mod health;
 pub(crate) mod membership;
 pub(crate) mod probe_history;
@@ -29,6 +30,7 @@ use crate::{
     numerics::Numerics,
     workers::{
         activity::Activity,
+        duty::Duty,
         health::Health,
         membership::{Departure, describe_join},
         probe_history::ProbeHistory,
@@ -42,6 +44,10 @@ const MAX_LOAD_FAILURES: u32 = 3;
 /// The pause before a worker is asked again to load an adapter.
 const LOAD_RETRY: Duration = Duration::from_secs(1);
 
+/// A worker that is heard this long after another process has claimed its id is alive. Earlier messages
+/// may have been under way when it died.
+const PROOF_OF_LIFE: Duration = Duration::from_secs(1);
+
 const MAX_DEPARTED: usize = 64;
 
 const MAX_WORKERS: usize = 1 << 14;
@@ -49,6 +55,7 @@ const MAX_WORKERS: usize = 1 << 14;
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     pub(super) open: BTreeMap<StreamId, Worker>,
+    pub(super) draining: BTreeSet<StreamId>,
     /// The workers that have ended a sample or loaded an adapter since the last dispatch.
     pub(super) changed: BTreeSet<StreamId>,
     /// Whether a worker has become idle since outstanding samples were last duplicated.
@@ -111,11 +118,19 @@ pub(super) struct Worker {
     pub(super) probe_diff: f32,
     pub(super) probe_history: ProbeHistory,
     pub(super) health: Health,
+    pub(super) duty: Duty,
+    /// Since when another process has been trying to connect with this worker's id.
+    contested_since: Option<Duration>,
 }
 
 impl Worker {
     pub(super) fn is_usable(&self) -> bool {
-        self.model_digest.is_some() && self.refused.is_none()
+        self.model_digest.is_some() && self.refused.is_none() && self.duty != Duty::Standby
+    }
+
+    /// Whether the worker may get new samples and adapters.
+    pub(super) fn takes_work(&self) -> bool {
+        self.is_usable() && self.duty == Duty::Active
     }
 
     pub(super) fn gave_up_loading(&self) -> bool {
@@ -132,7 +147,7 @@ impl Worker {
     ) -> bool {
         let retries = self.load_error.is_some() && !self.gave_up_loading();
         let patience = if retries { LOAD_RETRY } else { deadline };
-        let lacks_it = self.is_usable() && self.loaded != Some(policy);
+        let lacks_it = self.takes_work() && self.loaded != Some(policy);
         lacks_it
             && self
                 .load_requested_at
@@ -219,6 +234,16 @@ impl Workers {
         let worker = self.alive(stream, now)?;
         worker.progress = now;
         Some(worker)
+    }
+
+    pub(super) fn with_id(&self, id: &str) -> Option<&Worker> {
+        self.open.values().find(|worker| *worker.id == *id)
+    }
+
+    /// The connected workers, except for those on standby.
+    pub(super) fn on_duty(&self) -> impl Iterator<Item = &Worker> {
+        let workers = self.open.values();
+        workers.filter(|worker| worker.duty != Duty::Standby)
     }
 
     /// The workers that can sample once they have an adapter.
@@ -333,15 +358,9 @@ impl Scheduler {
         max_slots: u32,
     ) {
         let id: Arc<str> = hello.worker_id.into();
-        if let Some(same) = self.workers.open.values().find(|worker| worker.id == id) {
+        if let Some(same) = self.workers.with_id(&id) {
             if !same.address.is_same_process(&address) {
-                // Two workers that kept replacing each other would make no progress. If the current
-                // one is dead, its timeout will remove it.
-                let process = &same.address.process;
-                let reason = format!(
-                    "this run has a worker {id} already, in process {process}: give each its own id"
-                );
-                return self.out.push(Command::Close(stream, reason));
+                return self.turn_away_duplicate(stream, same.stream);
             }
             self.close(same.stream, "the same worker connected again".to_owned());
         } else if self.workers.open.len() >= MAX_WORKERS {
@@ -351,6 +370,7 @@ impl Scheduler {
         }
         let before = self.workers.departed.remove(&id);
         let before = before.map(|(worker, _)| worker).unwrap_or_default();
+        let is_drained = self.was_drained(&id, &address, &before);
         let joined = describe_join(hello.device.as_ref(), &address);
         let worker = Worker {
             stream,
@@ -367,6 +387,30 @@ impl Scheduler {
         self.workers.open.insert(stream, worker);
         let line = self.describe_worker(&id, &joined);
         self.out.push(Command::Announce(line));
+        if is_drained {
+            self.start_draining(stream);
+        }
+    }
+
+    /// Closes the stream of a process that has the id of the worker on the stream `holder`. Two workers
+    /// that kept replacing each other would make no progress. The newcomer may retry for as long as the
+    /// holder may be dead, because the holder's timeout would then free the id.
+    fn turn_away_duplicate(&mut self, stream: StreamId, holder: StreamId) {
+        let Some(holder) = self.workers.open.get_mut(&holder) else {
+            return;
+        };
+        let is_outdated = |since: &mut Duration| self.now > *since + self.plan.worker_timeout;
+        holder.contested_since.take_if(is_outdated);
+        let since = *holder.contested_since.get_or_insert(self.now);
+
+        let (id, process) = (&holder.id, &holder.address.process);
+        let reason = format!(
+            "this run has a worker {id} already, in process {process}: give each its own --id"
+        );
+        if holder.last_seen > since + PROOF_OF_LIFE {
+            self.out.push(Command::Refuse(stream, reason.clone()));
+        }
+        self.out.push(Command::Close(stream, reason));
     }
 
     pub(super) fn worker_heartbeat(&mut self, stream: StreamId, beat: v1::WorkerHeartbeat) {
@@ -387,7 +431,9 @@ impl Scheduler {
         worker.slots = ready.slots.min(worker.max_slots);
         worker.device = ready.device.or(worker.device.take());
         worker.gpu_link = ready.gpu_link;
-        worker.activity.arrive(self.now);
+        if worker.duty != Duty::Standby {
+            worker.activity.arrive(self.now);
+        }
         if !ready.warning.is_empty() {
             let text = format!("worker {}: {}", worker.id, ready.warning);
             self.out.push(Command::Warn(text));
@@ -488,6 +534,7 @@ impl Scheduler {
         let Some(mut worker) = self.workers.open.remove(&stream) else {
             return;
         };
+        self.workers.draining.remove(&stream);
         for id in std::mem::take(&mut worker.in_flight) {
             if let Some(round) = self.rounds.for_group(id.group) {
                 round.take_from(id, stream);

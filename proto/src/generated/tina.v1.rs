@@ -448,7 +448,7 @@ pub struct WorkerRefused {
 pub struct WorkerStop {
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
-    /// Whether the run is over. If not, it may need workers again later.
+    /// Whether the run is over, or has drained this worker. If not, it may need the worker again later.
     #[prost(bool, tag = "2")]
     pub over: bool,
 }
@@ -3538,6 +3538,17 @@ pub struct PassAtK {
     #[prost(double, tag = "4")]
     pub high: f64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScaleRequest {
+    /// One device for each worker, such as "cuda:0" or "cpu"; 1 to 32 of them.
+    #[prost(string, repeated, tag = "1")]
+    pub devices: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainRequest {
+    #[prost(string, tag = "1")]
+    pub worker_id: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ControlRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3620,6 +3631,10 @@ pub enum WorkerState {
     Left = 7,
     /// It crashed or is unreachable.
     Lost = 8,
+    /// It is finishing its samples, and gets no more.
+    Draining = 9,
+    /// It was drained, and stays connected because it shares the process of a learner rank.
+    Standby = 10,
 }
 impl WorkerState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3637,6 +3652,8 @@ impl WorkerState {
             Self::Refused => "WORKER_STATE_REFUSED",
             Self::Left => "WORKER_STATE_LEFT",
             Self::Lost => "WORKER_STATE_LOST",
+            Self::Draining => "WORKER_STATE_DRAINING",
+            Self::Standby => "WORKER_STATE_STANDBY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3651,6 +3668,8 @@ impl WorkerState {
             "WORKER_STATE_REFUSED" => Some(Self::Refused),
             "WORKER_STATE_LEFT" => Some(Self::Left),
             "WORKER_STATE_LOST" => Some(Self::Lost),
+            "WORKER_STATE_DRAINING" => Some(Self::Draining),
+            "WORKER_STATE_STANDBY" => Some(Self::Standby),
             _ => None,
         }
     }
@@ -4271,6 +4290,51 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("tina.v1.Control", "Stop"));
             self.inner.unary(req, path, codec).await
         }
+        /// Starts or retires workers on the coordinator's machine, so that they are those of the request. The
+        /// stream reports the progress, and its status is the outcome. Cancelling it doesn't cancel the change.
+        pub async fn scale(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ControlReply>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tina.v1.Control/Scale");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tina.v1.Control", "Scale"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Retires a worker once it has finished its samples. The stream is like that of Scale.
+        pub async fn drain(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DrainRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ControlReply>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tina.v1.Control/Drain");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tina.v1.Control", "Drain"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4300,6 +4364,29 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::ControlRequest>,
         ) -> std::result::Result<tonic::Response<super::ControlReply>, tonic::Status>;
+        /// Server streaming response type for the Scale method.
+        type ScaleStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ControlReply, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Starts or retires workers on the coordinator's machine, so that they are those of the request. The
+        /// stream reports the progress, and its status is the outcome. Cancelling it doesn't cancel the change.
+        async fn scale(
+            &self,
+            request: tonic::Request<super::ScaleRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ScaleStream>, tonic::Status>;
+        /// Server streaming response type for the Drain method.
+        type DrainStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ControlReply, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Retires a worker once it has finished its samples. The stream is like that of Scale.
+        async fn drain(
+            &self,
+            request: tonic::Request<super::DrainRequest>,
+        ) -> std::result::Result<tonic::Response<Self::DrainStream>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -4502,6 +4589,98 @@ pub mod control_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tina.v1.Control/Scale" => {
+                    #[allow(non_camel_case_types)]
+                    struct ScaleSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::ServerStreamingService<super::ScaleRequest>
+                    for ScaleSvc<T> {
+                        type Response = super::ControlReply;
+                        type ResponseStream = T::ScaleStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ScaleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::scale(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ScaleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tina.v1.Control/Drain" => {
+                    #[allow(non_camel_case_types)]
+                    struct DrainSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::ServerStreamingService<super::DrainRequest>
+                    for DrainSvc<T> {
+                        type Response = super::ControlReply;
+                        type ResponseStream = T::DrainStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DrainRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::drain(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DrainSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

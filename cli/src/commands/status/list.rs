@@ -1,6 +1,6 @@
 //! Lists the runs in a folder.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 use tina_dashboard::{RunListEntry, Runs};
 use tina_results::{measure::format_rewards, words};
@@ -34,6 +34,25 @@ pub(super) fn print(runs: &Runs, format: Format) -> Result<(), Failure> {
     rows.extend(runs.iter().map(|run| row(run, &runs)));
     println!("{}", words::columns(&rows).join("\n"));
     Ok(())
+}
+
+/// Points to the runs in `folder`, for a user who has named none while no coordinator answers. That
+/// stays an error, because a script may be asking whether a run is active.
+pub(super) fn suggest_runs(folder: &Path, no_answer: Failure, format: Format) -> Failure {
+    let Ok(runs) = Runs::open(folder) else {
+        return no_answer;
+    };
+    if format == Format::Text
+        && let Err(error) = print(&runs, format)
+    {
+        return error;
+    }
+    let folder = folder.display();
+    format!(
+        "{no_answer}. `tina status NAME` shows a run in {folder}/, also one that has ended or has \
+         another port"
+    )
+    .into()
 }
 
 fn row(run: &RunListEntry, all: &[RunListEntry]) -> [String; 6] {
@@ -95,4 +114,21 @@ fn settings(run: &RunListEntry, all: &[RunListEntry]) -> String {
         parts.push(format!("and {hidden} more"));
     }
     parts.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_runs_are_suggested_only_if_there_are_any() {
+        let folder = tempfile::tempdir().unwrap();
+        let message = || suggest_runs(folder.path(), "refused".into(), Format::Json).to_string();
+        assert_eq!(message(), "refused");
+
+        let run = folder.path().join("ended");
+        std::fs::create_dir(&run).unwrap();
+        std::fs::write(run.join(tina_run::folder::JOURNAL_FILE), "").unwrap();
+        assert!(message().starts_with("refused. `tina status NAME`"));
+    }
 }

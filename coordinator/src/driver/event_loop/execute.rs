@@ -75,6 +75,7 @@ impl EventLoop {
             Command::RecordStep(done) => self.record_step(*done),
             Command::RecordEval(done) => self.start_statistics(*done),
             Command::Rollback(version) => self.roll_back(version),
+            Command::Scaling(command) => self.execute_scaling(command),
             Command::Announce(text) => self.reporter.announce(text),
             Command::Warn(text) => self.reporter.warn(text),
             // The loop ends once the remaining events are handled.

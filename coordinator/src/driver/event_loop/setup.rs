@@ -26,23 +26,24 @@ use tokio::{
     time::Instant,
 };
 
-use super::{EventLoop, TaskResult};
+use super::{EventLoop, LocalProcesses, TaskResult, scaling::OpenOrders};
 use crate::{
     CoordinatorError, RunEvent,
     driver::{
-        Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, notes_to,
-        plan, policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles,
-        round_tasks::RoundTasks, suites,
+        Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, launch,
+        notes_to, plan, policies::Policies, prompts::Prompts, provenance, reporter::Reporter,
+        roles::Roles, round_tasks::RoundTasks, suites,
     },
     services::Shared,
 };
 
-/// The event loop's links to the gRPC services, to the user and to its background tasks.
+/// The event loop's links to the gRPC services, to the user, to the local processes and to its background tasks.
 pub(in crate::driver) struct Channels {
     pub(in crate::driver) shared: Arc<Shared>,
     pub(in crate::driver) status: watch::Sender<Arc<v1::RunStatus>>,
     pub(in crate::driver) events: UnboundedSender<RunEvent>,
     pub(in crate::driver) results: UnboundedSender<TaskResult>,
+    pub(in crate::driver) processes: LocalProcesses,
 }
 
 /// The parts of the event loop that depend on the run's mode.
@@ -178,6 +179,7 @@ impl EventLoop {
         let episodes =
             Episodes::in_environment(&prepared, folder, channels.results.clone()).await?;
         let plan = plan::plan(&prepared, folder, &resumed);
+        let local_workers = launch::local_workers(&prepared);
         let done = resumed.tail.last().map_or(0, |record| record.step);
         let suite_prompts = prepared.data.suites_len();
         let suite_warnings = suites::warnings(&prepared.data, &resumed);
@@ -201,6 +203,8 @@ impl EventLoop {
             settings: training.settings,
             pending: VecDeque::new(),
             roles: parts.roles,
+            processes: channels.processes,
+            orders: OpenOrders::default(),
             policies: parts.policies,
             initial_model_digest: training.initial_model_digest,
             frame: PromptFrame::new(&config, &text),
@@ -241,6 +245,9 @@ impl EventLoop {
             is_interrupted: false,
         };
 
+        if let Some(workers) = local_workers {
+            event_loop.scheduler.supervise(workers);
+        }
         event_loop.warn_all(training.program_warnings);
         event_loop.write(JournalWrite::ProgramDigests(parts.programs.to_json()));
         event_loop.warn_all(training.input_warnings);

@@ -178,7 +178,9 @@ impl Scheduler {
 
     /// Returns a worker's outlook for a round, or `None` if the round can't count on the worker.
     pub(crate) fn outlook_for(&self, worker: &Worker, round: &Round) -> Option<Outlook> {
-        if !worker.is_usable() || worker.health.in_backoff(self.now) || self.is_unresponsive(worker)
+        if !worker.takes_work()
+            || worker.health.in_backoff(self.now)
+            || self.is_unresponsive(worker)
         {
             return None;
         }

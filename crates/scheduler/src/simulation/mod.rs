@@ -2,7 +2,7 @@
 //! reconnect, and answer twice or under another version. Learner and coordinator are killed and
 //! start again from what was written. Messages are lost with their stream. In some worlds a worker
 //! is malicious: it reports progress but sends nothing, fails its samples, and sends those of
-//! others.
+//! others. In some, an operator drains workers.
 //!
 //! In every fifth simulation, the samples are multi-turn episodes. An episode may call the model
 //! several times, sequentially or concurrently, or not at all.
@@ -12,13 +12,14 @@
 //! is in the journal. No worker samples with an adapter that it doesn't hold. Memory stays bounded.
 
 mod actors;
+mod drains;
 mod environment;
 mod journal;
 mod world;
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap},
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
     sync::Arc,
     time::Duration,
 };
@@ -71,6 +72,8 @@ struct Simulation {
     /// arrive before that time, because a stream preserves order.
     streams: BTreeMap<StreamId, Time>,
     next_stream: StreamId,
+    /// The streams of the workers that have been drained.
+    drained: BTreeSet<StreamId>,
     process: u64,
     started: Time,
     scheduler: Scheduler,
@@ -119,6 +122,7 @@ impl Simulation {
             happenings: BTreeMap::new(),
             streams: BTreeMap::new(),
             next_stream: 1,
+            drained: BTreeSet::new(),
             process: 0,
             started: 0,
             scheduler,
@@ -258,6 +262,10 @@ impl Simulation {
                     group, ref indices, ..
                 },
             ) => {
+                assert!(
+                    !self.drained.contains(&stream),
+                    "a drained worker gets samples"
+                );
                 let key = |&index: &u32| {
                     let id = SampleId { group, index };
                     let episode = self.episodes.get(&id.with_call(0));
@@ -277,6 +285,7 @@ impl Simulation {
                 );
                 self.send(stream, Happening::ToWorker(stream, command, Vec::new()));
             }
+            Command::Scaling(command) => self.execute_scaling(&command),
             Command::StartEpisode(id) => self.begin_episode(id),
             Command::RespondToEpisode(completion) => self.answer_episode(completion),
             Command::Close(stream, ..) | Command::Stop(stream, ..) => self.hang_up(stream),
@@ -362,6 +371,7 @@ impl Simulation {
         if self.finished {
             return;
         }
+        self.drain_at_random();
         if self.rng.random_bool(self.world.kills) {
             self.learner.process += 1;
             self.learner.training = false;

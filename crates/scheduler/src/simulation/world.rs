@@ -33,6 +33,8 @@ pub(super) struct World {
     /// Whether the last worker is malicious: it withholds samples, fails them, and sends samples
     /// that were assigned to other workers.
     pub(super) hostile: bool,
+    /// Whether an operator drains workers.
+    pub(super) drains: bool,
 }
 
 fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
@@ -144,6 +146,7 @@ impl World {
             checkpoint_every: rng.random_range(1..4),
             nondeterministic: seed % 8 == 7,
             hostile,
+            drains: seed % 10 >= 6,
         };
         let plan = &mut world.plan;
         plan.scores_whole_rounds = seed % 7 < 3 && plan.max_resamples == 0 && !plan.episodes;

@@ -19,6 +19,8 @@ pub(crate) enum WorkerCondition<'a> {
         last_error: &'a str,
     },
     Refused(&'a str),
+    Draining,
+    Standby,
     Left,
     Lost(&'a str),
 }
@@ -32,6 +34,8 @@ impl WorkerCondition<'_> {
             Self::Unresponsive => WorkerState::Unresponsive,
             Self::Failing { .. } => WorkerState::Failing,
             Self::Refused(_) => WorkerState::Refused,
+            Self::Draining => WorkerState::Draining,
+            Self::Standby => WorkerState::Standby,
             Self::Left => WorkerState::Left,
             Self::Lost(_) => WorkerState::Lost,
         }
@@ -42,7 +46,12 @@ impl fmt::Display for WorkerCondition<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(self.state().name())?;
         match self {
-            Self::Loading | Self::Syncing | Self::Ready | Self::Left => Ok(()),
+            Self::Loading
+            | Self::Syncing
+            | Self::Ready
+            | Self::Draining
+            | Self::Standby
+            | Self::Left => Ok(()),
             Self::SyncFailed(reason) | Self::Refused(reason) | Self::Lost(reason) => {
                 write!(out, ": {reason}")
             }

@@ -9,7 +9,7 @@ use tina_proto::v1;
 use crate::{
     Command, Scheduler, StreamId,
     rounds::sample::{SampleRecord, SampleState},
-    workers::condition::WorkerCondition,
+    workers::{condition::WorkerCondition, duty::Duty},
 };
 
 /// The number of different workers that must fail on the same sample for the run to fail. In a
@@ -157,10 +157,13 @@ impl Scheduler {
             .values()
             .map(|(worker, _)| worker)
             .filter(|worker| self.now < worker.last_seen + self.plan.start_timeout);
-        connected.chain(may_reconnect).any(|worker| {
-            let failure = sample.failures.get(&worker.id);
-            failure.is_none_or(|failure| failure.times < TRIES)
-        })
+        let candidates = connected.chain(may_reconnect);
+        candidates
+            .filter(|worker| worker.duty == Duty::Active)
+            .any(|worker| {
+                let failure = sample.failures.get(&worker.id);
+                failure.is_none_or(|failure| failure.times < TRIES)
+            })
     }
 }
 

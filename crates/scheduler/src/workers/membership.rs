@@ -9,6 +9,8 @@ use crate::{Address, Command, Scheduler, workers::condition::WorkerCondition};
 pub(crate) enum Departure {
     /// The process was asked to exit, and sent a Goodbye message before disconnecting.
     Left,
+    /// The worker has finished its samples and was told to exit, as an operator had asked.
+    Drained,
     /// The process crashed, became unreachable or was disconnected. The string describes what
     /// happened.
     Lost(String),
@@ -19,7 +21,7 @@ pub(crate) enum Departure {
 impl Departure {
     pub(crate) fn condition(&self) -> WorkerCondition<'_> {
         match self {
-            Self::Left => WorkerCondition::Left,
+            Self::Left | Self::Drained => WorkerCondition::Left,
             Self::Lost(reason) => WorkerCondition::Lost(reason),
             Self::Refused(reason) => WorkerCondition::Refused(reason),
         }
@@ -30,6 +32,7 @@ impl Departure {
     pub(crate) fn describe(&self) -> String {
         match self {
             Self::Left | Self::Refused(_) => "left".to_owned(),
+            Self::Drained => "was drained".to_owned(),
             Self::Lost(reason) => format!("was lost: {reason}"),
         }
     }
@@ -39,7 +42,7 @@ impl Departure {
     pub(crate) fn announce(&self, line: String) -> Command {
         match self {
             Self::Lost(_) => Command::Warn(line),
-            Self::Left | Self::Refused(_) => Command::Announce(line),
+            Self::Left | Self::Drained | Self::Refused(_) => Command::Announce(line),
         }
     }
 }
