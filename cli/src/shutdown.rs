@@ -161,7 +161,7 @@ fn is_regular_file(stream: impl AsFd) -> bool {
 
 /// Whether the process was started with SIGHUP ignored, as `nohup` does.
 #[allow(unsafe_code, reason = "sigaction is a C function")]
-fn ignores_hangups() -> bool {
+pub(crate) fn ignores_hangups() -> bool {
     // SAFETY: the structure has only integers and optional pointers, for which zero is valid.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     // SAFETY: without a new action, the call only writes the current one to `action`.

@@ -23,7 +23,6 @@ use crate::{
     batch::Batch,
     error::LearnerError,
     grammars::without_forced_tokens,
-    host,
     kl_subsample::KlSubsample,
     objective::{
         Rewards, count_weighted, logprob_mismatches, mean_given_advantages, sft_sequences,
@@ -103,7 +102,7 @@ impl LearnerRun {
         metrics.set(Metric::SecondsCheckpoint, self.seconds_checkpoint);
         metrics.set(
             Metric::PeakRssBytes,
-            host::peak_rss_bytes().map(|bytes| bytes as f64),
+            tina_net::peak_rss_bytes().map(|bytes| bytes as f64),
         );
         if !stages.is_offline(version.step) {
             metrics.set(Metric::StalenessMean, batch.staleness_mean());

@@ -289,6 +289,7 @@ impl Worker {
             slots: gauges.slots.load(Ordering::Relaxed),
             kv_bytes: gauges.kv_bytes.load(Ordering::Relaxed),
             kv_limit_bytes: gauges.kv_limit.load(Ordering::Relaxed),
+            peak_rss_bytes: tina_net::peak_rss_bytes().unwrap_or(0),
             draft_tokens_total: gauges.draft_tokens.load(Ordering::Relaxed),
             accepted_tokens_total: gauges.accepted_tokens.load(Ordering::Relaxed),
             passes_total: gauges.passes.load(Ordering::Relaxed),

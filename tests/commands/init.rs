@@ -1,14 +1,12 @@
 //! Tests `tina init` from the command line, and other commands with the config that it writes.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{Read as _, Write as _},
-    os::fd::FromRawFd as _,
     process::{Output, Stdio},
-    ptr::null_mut,
 };
 
-use crate::fixtures::{Bench, tina};
+use crate::fixtures::{Bench, terminal::pseudo_terminal, tina};
 
 /// Runs a command in the test folder.
 fn run(bench: &Bench, arguments: &[&str]) -> Output {
@@ -228,25 +226,6 @@ fn columns_that_stay_unclear_are_asked_for_at_once() {
     fs::create_dir(bench.path("configs")).unwrap();
     printed(&run(&bench, &[&init[..], &fields].concat()));
     printed(&run(&bench, &["data", "configs/own.toml"]));
-}
-
-/// Returns the controlling side and the program's side of a new pseudo-terminal.
-#[allow(unsafe_code, reason = "the standard library has no pseudo-terminals")]
-fn pseudo_terminal() -> [File; 2] {
-    let (mut controller, mut terminal) = (0, 0);
-    // SAFETY: The first two pointers are valid for writing, and the others may be null.
-    let status = unsafe {
-        libc::openpty(
-            &raw mut controller,
-            &raw mut terminal,
-            null_mut(),
-            null_mut(),
-            null_mut(),
-        )
-    };
-    assert_eq!(status, 0);
-    // SAFETY: Both descriptors have just been opened, and nothing else owns them.
-    [controller, terminal].map(|descriptor| unsafe { File::from_raw_fd(descriptor) })
 }
 
 /// Runs `tina init` in a terminal, and types `reply` once it asks. Returns whether it succeeded.

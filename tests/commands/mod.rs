@@ -7,6 +7,7 @@ mod foreign_adapters;
 mod grammar;
 mod improve;
 mod init;
+mod live_view;
 mod monitoring;
 mod rescore;
 mod reward;

@@ -305,8 +305,8 @@ fn the_summary_status_has_the_latest_figures_and_no_history() {
         let mut client = status_client(channel, options.interceptor().unwrap());
         let once = client.get_status(StatusRequest { summary: true }).await;
         let watch = client.watch_status(WatchStatusRequest {
-            interval_ms: 0,
             summary: true,
+            ..WatchStatusRequest::default()
         });
         let first = watch.await.unwrap().into_inner().message().await;
         [once.unwrap().into_inner(), first.unwrap().unwrap()]

@@ -1,8 +1,13 @@
 //! `tina status`: prints a run's progress and the state of its cluster.
+//!
+//! With `--watch`, `watch` follows the run. `view` shows its statuses on a terminal, and `lines`
+//! prints them everywhere else.
 
 mod events;
+mod lines;
 mod list;
 pub(crate) mod text;
+mod view;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -28,11 +33,12 @@ use crate::{
 pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
-    /// Keep showing progress until the run ends
+    /// Keep showing progress until the run ends: in a terminal as a live view, which q closes, and
+    /// otherwise line by line
     #[arg(long)]
     watch: bool,
     /// With --watch, exit as `tina up` does: with 0 if the run is done or has reached a limit, 1 if it
-    /// failed or was killed, and 3 if it was stopped
+    /// failed or was killed, and 3 if it was stopped, or if you closed the view before its end
     #[arg(long, requires = "watch")]
     exit_status: bool,
     /// Print JSON, one object per line
@@ -82,7 +88,11 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     }
 
     if args.watch {
-        let last = watch::follow(&args.target, format).await?;
+        let last = if format == Format::Text && view::is_available() {
+            view::follow(&args.target).await?
+        } else {
+            lines::follow(&args.target, format).await?
+        };
         return if args.exit_status {
             exit_like_run(&last)
         } else {
@@ -143,7 +153,10 @@ fn show(status: &RunStatus, format: Format) -> Result<(), Failure> {
 }
 
 fn exit_like_run(last: &RunStatus) -> Result<(), Failure> {
-    let exit_status = last.end.as_ref().map_or(0, |end| end.exit_status);
+    let Some(end) = &last.end else {
+        return Err(Stopped.into());
+    };
+    let exit_status = end.exit_status;
     if exit_status == 0 {
         Ok(())
     } else if exit_status == u32::from(Stopped::EXIT_STATUS) {

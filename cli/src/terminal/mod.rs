@@ -2,6 +2,7 @@
 //!
 //! - [`run_display`] follows the events of a run, [`progress`] prints them with a progress bar, and
 //!   [`records`] formats the lines of steps and evaluations.
+//! - [`screen`] draws the frames of a full-screen view, and [`tty`] takes the terminal over for it.
 //! - [`help`] groups the commands of `tina --help`, and [`hints`] explains unknown commands and flags.
 
 pub(crate) mod bar;
@@ -10,4 +11,6 @@ pub(crate) mod hints;
 pub(crate) mod progress;
 pub(crate) mod records;
 pub(crate) mod run_display;
+pub(crate) mod screen;
 pub(crate) mod step_line;
+pub(crate) mod tty;

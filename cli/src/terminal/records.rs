@@ -12,7 +12,7 @@ use tina_results::{
 /// The maximum width, in characters, of the lines printed for evaluations.
 const MAX_COLUMNS: usize = 100;
 /// The spaces that separate the fields of a line, and that indent a continuation line.
-pub(super) const GAP: &str = "  ";
+pub(crate) const GAP: &str = "  ";
 
 /// Returns `separator` followed by the remaining time, such as `2:10 left`, or an empty string if
 /// the time is unknown.

@@ -1,5 +1,7 @@
 //! Formats a training step as one line.
 
+use std::io;
+
 use tina_metrics::{Metric, StepRecord, Unit};
 use tina_results::{
     measure::{format_rewards, reward_decimals},
@@ -7,7 +9,10 @@ use tina_results::{
     words::cost,
 };
 
-use crate::terminal::records::{GAP, time_left};
+use crate::terminal::{
+    records::{GAP, time_left},
+    tty::window_size,
+};
 
 /// A narrow terminal loses the fields of the lowest priority first, and among those the last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,21 +25,13 @@ enum Priority {
 
 /// Formats a step for standard output. A file or a pipe gets all fields, and a terminal those that fit.
 pub(crate) fn format(record: &StepRecord, steps: u64, remaining_seconds: f64) -> String {
-    let columns = terminal_columns().unwrap_or(usize::MAX);
+    let columns = window_size(io::stdout()).map_or(usize::MAX, |size| size.width.into());
     fit(fields(record, steps, remaining_seconds), columns)
 }
 
-#[allow(unsafe_code, reason = "ioctl is a C function")]
-fn terminal_columns() -> Option<usize> {
-    let mut size = libc::winsize {
-        ws_row: 0,
-        ws_col: 0,
-        ws_xpixel: 0,
-        ws_ypixel: 0,
-    };
-    // SAFETY: TIOCGWINSZ writes at most one `winsize`, and `size` outlives the call.
-    let result = unsafe { libc::ioctl(libc::STDOUT_FILENO, libc::TIOCGWINSZ, &raw mut size) };
-    (result == 0 && size.ws_col > 0).then_some(size.ws_col.into())
+/// Formats the fields of a step that fit in `columns`.
+pub(crate) fn format_within(record: &StepRecord, steps: u64, columns: usize) -> String {
+    fit(fields(record, steps, 0.0), columns)
 }
 
 fn fit(mut fields: Vec<(Priority, String)>, columns: usize) -> String {

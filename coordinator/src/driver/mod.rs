@@ -25,6 +25,7 @@ mod event_log;
 mod event_loop;
 mod events;
 pub(crate) mod launch;
+mod newest_completions;
 mod overwritten;
 pub(crate) mod plan;
 pub(crate) mod policies;

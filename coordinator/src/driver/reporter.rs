@@ -12,7 +12,9 @@ use tina_records::{
     step::{StepContext, step_record},
 };
 use tina_results::{
+    Completion,
     advice::{caveats, notes::LOOK_BACK},
+    curve::Curve,
     measure::{Measure, format_rewards},
     suites,
     summary::{accuracy_of, comparable, reward_of, since_last_change},
@@ -36,7 +38,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RunEvent, RunSummary, event_log::EventLog};
+use super::{RunEvent, RunSummary, event_log::EventLog, newest_completions::NewestCompletions};
 use crate::services::Shared;
 
 /// How often the status is reported while phase and step stay the same.
@@ -56,6 +58,9 @@ pub(super) struct Reporter {
     trackers: Trackers,
     /// The most recent steps, oldest first.
     tail: Vec<StepRecord>,
+    /// The steps before `tail`.
+    earlier_steps: Curve,
+    completions: NewestCompletions,
     evals: Vec<v1::EvalRecord>,
     /// The number of prompts in `eval.suites`.
     suite_prompts: usize,
@@ -103,6 +108,8 @@ impl Reporter {
             events,
             trackers,
             tail: resumed.tail,
+            earlier_steps: resumed.earlier_steps,
+            completions: NewestCompletions::default(),
             evals: resumed.evals,
             suite_prompts,
             selected_step: None,
@@ -208,7 +215,7 @@ impl Reporter {
         }
         log_step(&record);
         if self.tail.len() == LOOK_BACK {
-            self.tail.remove(0);
+            self.earlier_steps.add(&self.tail.remove(0));
         }
         self.tail.push(record.clone());
         self.send(RunEvent::Step(Box::new(record.clone())));
@@ -217,6 +224,10 @@ impl Reporter {
             .journal
             .write(JournalWrite::Step(stored, counters));
         self.trackers.recorded();
+    }
+
+    pub(super) fn record_completion(&mut self, completion: Arc<Completion>, prompt: Arc<Prompt>) {
+        self.completions.add(completion, prompt);
     }
 
     pub(super) fn add_sampled_tokens(&mut self, tokens: u64) {
@@ -248,6 +259,7 @@ impl Reporter {
 
     pub(super) fn roll_back(&mut self, step: u64) {
         self.tail.retain(|record| record.step <= step);
+        self.earlier_steps.roll_back(step);
         self.evals.retain(|record| record.step < step);
         self.trackers.rolled_back(step);
     }
@@ -363,6 +375,7 @@ impl Reporter {
             remaining_seconds: remaining.min(left).max(0.0),
             warnings: self.warnings.clone(),
             events: self.event_log.to_vec(),
+            completions: self.completions.report(),
             ..snapshot
         };
         if let Some(reason) = &self.end {
@@ -384,8 +397,10 @@ impl Reporter {
         if previous.tail.last() == report.tail.last() && previous.evals == report.evals {
             report.notes.clone_from(&previous.notes);
             report.note_causes.clone_from(&previous.note_causes);
+            report.curve.clone_from(&previous.curve);
         } else {
             add_notes(&mut report, &self.tail, &self.config);
+            report.curve = self.earlier_steps.points_with(&self.tail);
         }
 
         let report = Arc::new(report);

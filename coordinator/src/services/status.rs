@@ -48,10 +48,23 @@ impl Service {
 }
 
 /// Returns the status in the form that the client has asked for.
-fn reply(status: &RunStatus, request: StatusRequest) -> RunStatus {
-    if !request.summary {
-        return status.clone();
+fn reply(status: &RunStatus, request: WatchStatusRequest) -> RunStatus {
+    let mut reply = if request.summary {
+        summarized(status)
+    } else {
+        status.clone()
+    };
+    if request.live_view {
+        reply.curve.clone_from(&status.curve);
+        reply.completions.clone_from(&status.completions);
+    } else {
+        reply.curve.clear();
+        reply.completions.clear();
     }
+    reply
+}
+
+fn summarized(status: &RunStatus) -> RunStatus {
     RunStatus {
         phase: status.phase,
         step: status.step,
@@ -116,7 +129,7 @@ async fn send_reports(
     mut status: watch::Receiver<Arc<RunStatus>>,
     mut end: watch::Receiver<Option<EndReason>>,
     interval: Duration,
-    request: StatusRequest,
+    request: WatchStatusRequest,
     reports: &mpsc::Sender<Result<RunStatus, Status>>,
 ) {
     let mut sent_event = 0;
@@ -156,20 +169,19 @@ impl status_server::Status for Service {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<RunStatus>, Status> {
-        let status = reply(&self.0.status.borrow(), request.into_inner());
-        Ok(Response::new(status))
+        let request = WatchStatusRequest {
+            summary: request.into_inner().summary,
+            ..WatchStatusRequest::default()
+        };
+        Ok(Response::new(reply(&self.0.status.borrow(), request)))
     }
 
     async fn watch_status(
         &self,
         request: Request<WatchStatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
-        let WatchStatusRequest {
-            interval_ms,
-            summary,
-        } = request.into_inner();
-        let request = StatusRequest { summary };
-        let interval = match interval_ms {
+        let request = request.into_inner();
+        let interval = match request.interval_ms {
             0 => Duration::from_secs(1),
             ms => Duration::from_millis(u64::from(ms.clamp(50, 60_000))),
         };

@@ -14,7 +14,7 @@
 //! - [`adapters`]: weight sync over gRPC, which is chunked, size-limited, resumable and verified.
 //! - [`gpu_link`]: optional weight sync over NCCL between GPUs of one machine.
 //! - [`http`]: what the HTTP APIs share: authentication, body limits and errors.
-//! - [`device_info()`]: describes a device to the coordinator.
+//! - [`device_info()`]: describes a device to the coordinator, and [`peak_rss_bytes`] a process's memory.
 //! - [`platform`]: provides real or simulated connections.
 
 pub mod adapters;
@@ -26,6 +26,7 @@ mod device_info;
 pub mod gpu_link;
 pub mod http;
 pub mod listener;
+mod peak_rss;
 pub mod platform;
 pub mod refusals;
 pub mod run_id;
@@ -33,3 +34,4 @@ pub mod session;
 pub mod tls;
 
 pub use device_info::device_info;
+pub use peak_rss::peak_rss_bytes;

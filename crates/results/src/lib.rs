@@ -9,6 +9,7 @@
 //!   examples, and [`repeats`] merges the rows that repeat a question.
 //! - [`summary`] finds the best step and decides on early stopping. [`task_metrics`] formats the
 //!   metrics of the run's task, and [`suites`] the results of `eval.suites`.
+//! - [`curve`] condenses a run's steps for the live view.
 //! - [`end`] has the reason why a run ended.
 //! - [`words`] formats durations, counts, prices and intervals.
 //! - [`advice`] diagnoses problems, and [`forecast`] compares layouts of devices.
@@ -17,6 +18,7 @@ pub mod advice;
 pub mod answers;
 mod comparison;
 mod completion;
+pub mod curve;
 pub mod end;
 pub mod forecast;
 pub mod measure;

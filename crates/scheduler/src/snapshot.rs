@@ -119,6 +119,7 @@ impl Scheduler {
             probe_diff_max: f64::from(worker.probe_diff),
             kv_bytes: worker.heartbeat.kv_bytes,
             kv_limit_bytes: worker.heartbeat.kv_limit_bytes,
+            peak_rss_bytes: worker.heartbeat.peak_rss_bytes,
             draft_tokens_total: worker.heartbeat.draft_tokens_total,
             accepted_tokens_total: worker.heartbeat.accepted_tokens_total,
             passes_total: worker.heartbeat.passes_total,

@@ -3,13 +3,13 @@
 use std::{process::Command, sync::Arc};
 
 use tina_model::{Dtype, LoadOptions, LoraModule, MapWeights, ModelConfig, PassShape};
+use tina_net::peak_rss_bytes;
 use tina_trainer::{Progress, TrainingSequence, memory::estimate_step};
 
 use crate::{
     LearnerModel, LearnerRun,
     batch::{Batch, Group, ScoredSample, Staleness},
     checkpoint::CheckpointStore,
-    host::peak_rss_bytes,
     testing,
 };
 

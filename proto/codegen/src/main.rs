@@ -74,6 +74,8 @@ fn generate(folder: &Path) -> Result<(), Box<dyn Error>> {
         .field_attribute("RewardRecord.graded", "#[serde(skip)]")
         .field_attribute("RewardRecord.spread", "#[serde(skip)]")
         .field_attribute("RunStatus.summary", "#[serde(skip)]")
+        .field_attribute("RunStatus.curve", "#[serde(skip)]")
+        .field_attribute("RunStatus.completions", "#[serde(skip)]")
         .field_attribute("StepRecord.reward_range", "#[serde(skip)]")
         .field_attribute("StepRecord.max_tokens_limit", "#[serde(skip)]")
         .field_attribute("WorkerStatus.state_code", "#[serde(skip)]")

@@ -307,6 +307,9 @@ pub struct WorkerHeartbeat {
     /// What the user should know since the last heartbeat, such as a fallback from fp16 to f32.
     #[prost(string, repeated, tag = "15")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in WorkerStatus.
+    #[prost(uint64, tag = "20")]
+    pub peak_rss_bytes: u64,
 }
 /// A completion that has started and hasn't ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2777,6 +2780,9 @@ pub struct WatchStatusRequest {
     /// As in StatusRequest.
     #[prost(bool, tag = "2")]
     pub summary: bool,
+    /// Adds RunStatus.curve and RunStatus.completions to every status, also to a summary.
+    #[prost(bool, tag = "3")]
+    pub live_view: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2877,6 +2883,15 @@ pub struct RunStatus {
     /// has those so far, and each later one those since. A summary has none.
     #[prost(message, repeated, tag = "51")]
     pub events: ::prost::alloc::vec::Vec<StatusEvent>,
+    /// The next two fields are set only if WatchStatusRequest.live_view asks for them.
+    /// The whole run in at most 256 points, oldest first, including the steps before a resume or a fork.
+    #[prost(message, repeated, tag = "52")]
+    #[serde(skip)]
+    pub curve: ::prost::alloc::vec::Vec<CurvePoint>,
+    /// The first completion of each of the last 8 groups that this coordinator has scored, oldest first.
+    #[prost(message, repeated, tag = "53")]
+    #[serde(skip)]
+    pub completions: ::prost::alloc::vec::Vec<StatusCompletion>,
 }
 /// Something that has happened to a running job, such as a worker that joined or was lost.
 #[derive(serde::Serialize)]
@@ -2895,6 +2910,54 @@ pub struct StatusEvent {
     /// It may contain text from workers, rewards and models, with control characters.
     #[prost(string, tag = "5")]
     pub text: ::prost::alloc::string::String,
+}
+/// The means over the steps since the previous point. What none of them measured is unset.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct CurvePoint {
+    /// The last of these steps.
+    #[prost(uint64, tag = "1")]
+    pub step: u64,
+    /// As in StepRecord.
+    #[prost(double, optional, tag = "2")]
+    pub reward_mean: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "3")]
+    pub accuracy: ::core::option::Option<f64>,
+    /// As in StepMetrics. `sft_loss` is the loss of the steps that have no completions.
+    #[prost(double, optional, tag = "4")]
+    pub sft_loss: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "5")]
+    pub held_out_loss: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "6")]
+    pub teacher_kl: ::core::option::Option<f64>,
+    /// Whether the settings or a reward program changed after one of these steps.
+    #[prost(bool, tag = "7")]
+    pub precedes_change: bool,
+}
+/// A scored completion. A long text has "\[...\]" in place of its middle, so that this message stays
+/// below 3 kB. The texts come from datasets and models, and may contain control characters.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StatusCompletion {
+    /// The step that trains on it, or the step whose adapter it evaluates.
+    #[prost(uint64, tag = "1")]
+    pub step: u64,
+    #[prost(bool, tag = "2")]
+    pub is_evaluation: bool,
+    /// The prompt, without the text of the chat template that it shares with the others.
+    #[prost(string, tag = "3")]
+    pub prompt: ::prost::alloc::string::String,
+    /// Empty if the example has none.
+    #[prost(string, tag = "4")]
+    pub reference_answer: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub text: ::prost::alloc::string::String,
+    /// The weighted sum of its rewards, except those that compare it with its group. Unset if it is unscored.
+    #[prost(double, optional, tag = "6")]
+    pub reward: ::core::option::Option<f64>,
+    #[prost(uint32, tag = "7")]
+    pub tokens: u32,
+    /// Whether it reached the token limit.
+    #[prost(bool, tag = "8")]
+    pub is_truncated: bool,
 }
 /// The main figures of a run. What wasn't measured is unset.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
@@ -3029,6 +3092,9 @@ pub struct WorkerStatus {
     #[prost(enumeration = "WorkerState", tag = "22")]
     #[serde(skip)]
     pub state_code: i32,
+    /// The peak resident memory of its process, which a learner may share; 0 if unknown.
+    #[prost(uint64, tag = "30")]
+    pub peak_rss_bytes: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

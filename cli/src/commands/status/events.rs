@@ -22,23 +22,36 @@ impl EventLines {
         }
     }
 
-    /// The events count as seen from now on.
-    pub(super) fn lines(&mut self, events: &[StatusEvent]) -> Vec<String> {
-        let mut lines = Vec::new();
+    /// Returns the events, with one more for each gap in their numbers. They count as seen from now on.
+    pub(super) fn with_gaps(&mut self, events: &[StatusEvent]) -> Vec<StatusEvent> {
+        let mut all = Vec::new();
         for event in events {
             let previous = self.last.as_ref().map_or(0, |last| last.number);
             let missed = event.number.saturating_sub(previous + 1);
             if missed > 0 {
                 let missed = words::count(missed, "event");
-                lines.push(format!("missed {missed}; the run's log has all"));
+                all.push(StatusEvent {
+                    text: format!("missed {missed}; the run's log has all"),
+                    is_warning: false,
+                    ..*event
+                });
             }
 
-            let label = if event.is_warning { "warning: " } else { "" };
-            lines.push(format!("{label}{}", shorten(&event.text, MAX_CHARACTERS)));
+            all.push(event.clone());
             self.last = Some(event.clone());
         }
-        lines
+        all
     }
+
+    /// The events count as seen from now on.
+    pub(super) fn lines(&mut self, events: &[StatusEvent]) -> Vec<String> {
+        self.with_gaps(events).iter().map(line).collect()
+    }
+}
+
+fn line(event: &StatusEvent) -> String {
+    let label = if event.is_warning { "warning: " } else { "" };
+    format!("{label}{}", shorten(&event.text, MAX_CHARACTERS))
 }
 
 #[cfg(test)]

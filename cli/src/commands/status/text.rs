@@ -76,11 +76,14 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
         status.coordinator_seconds,
     ));
     add_steps(&mut lines, status);
-    lines.join("\n") + "\n"
+
+    // Errors, notes and names may quote a model or a reward, whose text must not control the terminal.
+    let is_unsafe = |character: char| character.is_control() && !matches!(character, '\n' | '\t');
+    lines.join("\n").replace(is_unsafe, " ") + "\n"
 }
 
 /// Returns the phase of a run in progress, and otherwise the state that the list of runs shows.
-fn state(status: &v1::RunStatus) -> String {
+pub(super) fn state(status: &v1::RunStatus) -> String {
     match (&status.end, status.phase()) {
         (Some(end), _) => end.state.clone(),
         (None, v1::Phase::Unspecified) => "running".to_owned(),
@@ -198,7 +201,7 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
 
 /// Orders the workers for a table that has no room for all: those in trouble come first, and those
 /// that are gone last, because spot machines leave many of them behind.
-fn urgency(worker: &v1::WorkerStatus) -> u8 {
+pub(super) fn urgency(worker: &v1::WorkerStatus) -> u8 {
     match worker.state_code() {
         WorkerState::Refused | WorkerState::Failing | WorkerState::Unresponsive => 0,
         WorkerState::Lost => 2,

@@ -56,9 +56,12 @@ impl EventLoop {
             return;
         }
         self.prompts.replace(rollout.round, rollout.prompts);
-        for episode in rollout.episodes {
-            episodes.finish(&episode, &self.reporter);
-            self.pending.push_back(Event::Scored(Arc::new(episode)));
+        for episode in &rollout.episodes {
+            episodes.finish(episode, &self.reporter);
+        }
+        for episode in rollout.episodes.into_iter().map(Arc::new) {
+            self.report_completion(&episode);
+            self.pending.push_back(Event::Scored(episode));
         }
     }
 

@@ -256,7 +256,21 @@ impl EventLoop {
         if let Some(episodes) = &mut self.episodes {
             episodes.finish(&completion, &self.reporter);
         }
+        self.report_completion(&completion);
         self.handle(Event::Scored(completion));
+    }
+
+    /// Offers a scored completion to the status. Only the first sample of a group is shown, because
+    /// the one that arrives last would always be the longest.
+    pub(super) fn report_completion(&mut self, completion: &Arc<Completion>) {
+        let id = completion.id();
+        let is_open = self.scheduler.round_progress(id.group.round()).is_some();
+        if id.index == 0
+            && is_open
+            && let Some(prompt) = self.prompts.get(id.group)
+        {
+            self.reporter.record_completion(completion.clone(), prompt);
+        }
     }
 
     fn retry(&mut self, completions: &[Arc<Completion>], rewards: BTreeSet<usize>) {

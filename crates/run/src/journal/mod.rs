@@ -47,7 +47,7 @@ use tina_config::{RunConfig, RunLimit};
 use tina_metrics::StepRecord;
 use tina_proto::v1;
 pub use tina_proto::v1::EvalRecord;
-use tina_results::{Completion, RestoredState};
+use tina_results::{Completion, RestoredState, curve::Curve};
 use tokio::sync::{mpsc, oneshot};
 
 use self::store::JournalWriter;
@@ -169,6 +169,8 @@ pub struct ResumeState {
     pub counters: Counters,
     /// The most recent steps, oldest first.
     pub tail: Vec<StepRecord>,
+    /// The steps before `tail`.
+    pub earlier_steps: Curve,
     pub evals: Vec<v1::EvalRecord>,
     /// The number of steps that the run has inherited as a fork.
     pub inherited_steps: u64,

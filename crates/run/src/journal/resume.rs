@@ -1,10 +1,12 @@
 //! Verifies a journal, and reads the state from which its run resumes.
 
 use tina_base::{RoundId, Version};
+use tina_metrics::StepRecord;
 use tina_proto::v1;
 use tina_results::{
     RestoredState,
     advice::notes::LOOK_BACK,
+    curve::Curve,
     summary::{comparable, since_last_change},
 };
 
@@ -60,6 +62,11 @@ impl JournalReader {
         } else {
             self.completions("group_id >= ?1", [first.groups()[0]])?
         };
+        let records = self.steps(0)?;
+        let before_tail = done.saturating_sub(LOOK_BACK as u64);
+        let (earlier, tail) =
+            records.split_at(records.partition_point(|record| record.step <= before_tail));
+
         Ok(ResumeState {
             restored: RestoredState {
                 versions,
@@ -71,19 +78,19 @@ impl JournalReader {
                 model_digest: self.meta("model_digest")?,
             },
             counters: self.counters()?,
-            tail: self.steps(done.saturating_sub(LOOK_BACK as u64))?,
+            tail: tail.to_vec(),
+            earlier_steps: Curve::from_steps(earlier),
             evals,
             inherited_steps: self.inherited_steps()?,
-            without_signal: self.latest_without_signal()?,
+            without_signal: latest_without_signal(&records),
             run_id: self.run_id()?,
         })
     }
+}
 
-    fn latest_without_signal(&self) -> Result<Vec<v1::NoSignal>> {
-        let steps = self.steps(0)?;
-        let steps = since_last_change(&steps).iter();
-        let reasons: Vec<v1::NoSignal> = steps.map(|step| step.no_signal).collect();
-        let mut streaks = reasons.rsplit(|reason| *reason == v1::NoSignal::Unspecified);
-        Ok(streaks.next().unwrap_or_default().to_vec())
-    }
+fn latest_without_signal(steps: &[StepRecord]) -> Vec<v1::NoSignal> {
+    let steps = since_last_change(steps).iter();
+    let reasons: Vec<v1::NoSignal> = steps.map(|step| step.no_signal).collect();
+    let mut streaks = reasons.rsplit(|reason| *reason == v1::NoSignal::Unspecified);
+    streaks.next().unwrap_or_default().to_vec()
 }
