@@ -36,7 +36,10 @@ fn idle_coordinator(bench: &Bench) -> Up {
 /// Starts an endless run, and pauses it once it has done `steps` steps.
 fn paused_run(bench: &Bench, steps: u64, more: &[&str]) -> (Up, RunStatus) {
     let mut up = bench.up("r", &[&ENDLESS, more].concat());
-    up.wait_for_step(steps);
+    // Each wait has a deadline of its own, which a busy machine needs.
+    for step in (1..steps).step_by(100).chain([steps]) {
+        up.wait_for_step(step);
+    }
     bench.run(&["control", "pause", "r"]);
     let status = up.wait_for("the pause", |status| status.phase() == Phase::Paused);
     (up, status)

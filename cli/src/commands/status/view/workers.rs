@@ -86,7 +86,7 @@ fn connected(status: &RunStatus) -> Vec<&WorkerStatus> {
 fn style(worker: &WorkerStatus) -> Style {
     match worker.state_code() {
         WorkerState::Refused | WorkerState::Failing | WorkerState::Unresponsive => TROUBLE,
-        WorkerState::Left | WorkerState::Lost => FAINT,
+        WorkerState::Standby | WorkerState::Left | WorkerState::Lost => FAINT,
         _ => PLAIN,
     }
 }
