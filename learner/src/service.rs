@@ -56,7 +56,7 @@ use crate::{
     ranks::{ConnectedRanks, RankListener},
     replay::RecordedSettings,
     run::LearnerRun,
-    settings::Settings,
+    settings::{Settings, TrainSettings},
     teacher::Teacher,
 };
 
@@ -286,12 +286,14 @@ impl Learner {
         settings.train.initial_seed = welcome.initial_seed;
 
         // The model of an earlier run is dropped before the next one is loaded, to free its memory.
-        let reusable = self
+        let mut reusable = self
             .run
             .take()
             .filter(|run| run.model.settings.is_reusable_for(&settings));
         let mut ranks = None;
-        if reusable.is_none() {
+        if let Some(run) = &mut reusable {
+            run.model.settings.train.update(&settings.train);
+        } else {
             self.activity = Activity::Loading;
             ranks = self.listen_for_ranks(&spec, &settings).await?;
         }
@@ -337,7 +339,7 @@ impl Learner {
         if let Command::Stop(stop) = command {
             return Err(stopped(stop));
         }
-        let Some(run) = &self.run else {
+        let Some(run) = &mut self.run else {
             return Err(End::lost(
                 "a command arrived before the previous one had finished",
             ));
@@ -354,6 +356,12 @@ impl Learner {
             }
             Command::BeginStep(begin) => {
                 self.replay = None;
+                if !begin.updated_config.is_empty() {
+                    let config = RunConfig::from_toml(&begin.updated_config);
+                    let updated =
+                        TrainSettings::new(config.map_err(LearnerError::from)?, Vec::new());
+                    run.model.settings.train.update(&updated);
+                }
                 let limits = run.model.limits();
                 self.batch = Some(BatchAssembler::begin(
                     begin,

@@ -200,6 +200,16 @@ impl TrainSettings {
         }
     }
 
+    /// Takes what `tina control update` can change from `updated`. None of it affects the loaded model.
+    pub(crate) fn update(&mut self, updated: &Self) {
+        self.learner.lr = updated.learner.lr;
+        self.learner.warmup_steps = updated.learner.warmup_steps;
+        self.learner.schedule_steps = updated.learner.schedule_steps;
+        self.sft_lr = updated.sft_lr;
+        self.last_step = updated.last_step;
+        self.eval_every = updated.eval_every;
+    }
+
     /// The number of tokens that an RL step samples if every completion reaches its limit.
     pub(crate) fn step_tokens(&self) -> usize {
         let algorithm = &self.algorithm;
@@ -410,7 +420,8 @@ memory_mb = 5
             ("seed = 7", "seed = 8", false),
             ("rank = 4", "rank = 8", false),
             ("iterations = 2", "iterations = 3", false),
-            ("lr = 1e-6", "lr = 1e-5", false),
+            ("lr = 1e-6", "lr = 1e-5", true),
+            ("lr = 1e-6", "lr = 1e-6\nbeta1 = 0.5", false),
         ] {
             assert_eq!(first.is_reusable_for(&settings(from, to)), serves, "{to}");
         }

@@ -10,6 +10,7 @@ from typing import Any
 from configs import GRADER
 from events import Event
 from grader import grade
+from live import LiveChanges
 from schema import UNSET, Settings, flattened, matches
 from stored import Completion, Snapshot
 
@@ -32,6 +33,7 @@ class Attempt:
     former_bests: set[int]
     exit_status: int
     output: str
+    live: LiveChanges
 
     @property
     def completions(self) -> list[Completion]:
@@ -65,7 +67,8 @@ def the_end_has_a_cause(attempt: Attempt) -> Iterator[str]:
         return
 
     grades = [one.rewards for one in attempt.completions if one.step == run.step]
-    has_lowest_grade = bool(grades) and all(rewards == {GRADER: attempt.scale[0]} for rewards in grades)
+    lowest = attempt.live.scale_of(run.step, attempt.scale)[0]
+    has_lowest_grade = bool(grades) and all(rewards == {GRADER: lowest} for rewards in grades)
     # Tina learns that a function takes a batch only by loading it, which is too late for a refusal.
     has_conflict = "batch" in run.settings.get("reward.0.function", "") and run.settings["algorithm.max_resamples"] > 0
     causes = {
@@ -142,7 +145,7 @@ def beats(one: dict[str, Any], other: dict[str, Any]) -> bool:
 
 def scores_are_the_current_rewards(attempt: Attempt) -> Iterator[str]:
     for completion in attempt.completions:
-        expected = grade(completion.text, *attempt.scale)
+        expected = grade(completion.text, *attempt.live.scale_of(completion.step, attempt.scale))
         score = completion.rewards.get(GRADER, expected)
         if isinstance(score, dict):
             score = score.get("value")
@@ -166,7 +169,8 @@ def choices_are_recorded(attempt: Attempt) -> Iterator[str]:
 
     changed = differences(attempt.before.settings, settings)
     for key in changed:
-        if attempt.is_resume and matches(key, FIXED_ON_RESUME) and not matches(key, FREE_ON_RESUME):
+        is_free = matches(key, FREE_ON_RESUME) or key in attempt.live.updates
+        if attempt.is_resume and matches(key, FIXED_ON_RESUME) and not is_free:
             yield f"--resume changed {key}: {attempt.before.settings.get(key)} to {settings.get(key)}"
         if matches(key, MEASURE) and any(step < attempt.inherited_steps for step in attempt.after.results):
             yield f"evaluations still count after a change of {key}: {list(attempt.after.results)}"
@@ -202,11 +206,16 @@ def settings_take_effect(attempt: Attempt) -> Iterator[str]:
             yield f"the batch size: step {step} has {sizes}"
         if record["learner"]["staleness_max"] > settings["algorithm.max_staleness"]:
             yield f"algorithm.max_staleness: step {step} has {record['learner']['staleness_max']}"
-        if record["learner"]["lr"] > settings["learner.lr"] * (1 + 1e-6):
+        if step > attempt.live.step_before_rate and record["learner"]["lr"] > settings["learner.lr"] * (1 + 1e-6):
             yield f"learner.lr: step {step} has {record['learner']['lr']}"
 
 
+def live_changes_hold(attempt: Attempt) -> Iterator[str]:
+    return attempt.live.check(attempt.after)
+
+
 INVARIANTS = [
+    live_changes_hold,
     the_end_has_a_cause,
     a_pause_takes_effect,
     scaling_takes_effect,

@@ -12,6 +12,7 @@ import advice
 from configs import SCALES, draw_change, draw_config, draw_rewards, needs_reward
 from events import MEASURING, STARTED, Event, carry_out, draw_event, without_obstacles
 from invariants import INVARIANTS, Attempt, differences
+from live import LiveChanges, Operator, kept_updates, with_updates
 from schema import Key, Settings, flattened, matches, merged, to_toml
 from shell import Hang, Shell
 from stored import Snapshot, parse_value, read_run, read_settings
@@ -44,6 +45,9 @@ class Sequence:
         self.rng = Random(seed)
         self.run = Run()
         self.scale = SCALES[0]
+        # The file may be edited during a run, which then keeps the scale that it has loaded.
+        self.scale_at_start = self.scale
+        self.live = LiveChanges()
         self.output = ""
         self.files = 0
         self.history: list[Settings] = []
@@ -93,10 +97,11 @@ class Sequence:
                 return False
         return True
 
-    def edit_reward(self) -> None:
+    def edit_reward(self) -> tuple[float, float]:
         self.scale = self.rng.choice(SCALES)
         source = shlex.quote(str(Path(__file__).resolve().with_name("grader.py")))
-        self.shell.sh(f"sed 's/^SCALE = .*/SCALE = {self.scale}/' {source} > grader.py")
+        self.shell.sh(f"sed 's/^SCALE = .*/SCALE = {self.scale}/' {source} > edit.py && mv edit.py grader.py")
+        return self.scale
 
     def write_config(self, choices: Settings) -> str:
         self.files += 1
@@ -202,6 +207,7 @@ class Sequence:
 
     def up(self, command: list[str], event: Event) -> bool:
         """Runs `tina up`, and checks the result. Returns false if Tina has refused the command."""
+        self.scale_at_start = self.scale
         with self.shell.start(command, event.variables) as process:
             process.wait_for(f"{STARTED}|{MEASURING}")
             if STARTED not in process.output and event.orders == ["no-workers", "terminate"]:
@@ -209,6 +215,8 @@ class Sequence:
             process.wait_for(STARTED)
             started = re.search(rf"runs/([^/\s]+); {STARTED}", process.output)
             if started:
+                rng = Random(f"{self.seed}/live/{len(self.history)}")
+                self.live = Operator(rng, self.shell, process, f"runs/{started[1]}").act(event, self.edit_reward)
                 carry_out(event, self.shell, process, f"runs/{started[1]}")
             exit_status = process.finish()
         self.output = process.output
@@ -224,11 +232,24 @@ class Sequence:
 
         name = started[1]
         earlier = self.run
-        self.run = Run(name, self.choices_of(command) | {"run.name": name}, read_run(self.shell, name))
+        choices = with_updates(self.choices_of(command), kept_updates(self.output) | self.live.updates)
+        self.run = Run(name, choices | {"run.name": name}, read_run(self.shell, name))
         self.shell.comment(f"{self.run.stored.reason} after step {self.run.stored.step}")
         self.history.append(self.run.stored.settings)
         self.check_attempt(earlier, command, event, exit_status)
+        if self.live.updates and "no-workers" not in event.orders and self.rng.random() < 0.5:
+            self.repeat_after_update(command)
         return True
+
+    def repeat_after_update(self, command: list[str]) -> None:
+        """A job scheduler resumes a run with its old command, which lacks the updates."""
+        updates = self.live.updates
+        event = Event(["stop-after"] if "--stop-after" in command else [])
+        if not self.up([word for word in command if word != "--resume"] + ["--resume"], event):
+            if "already reached this limit" not in self.output:
+                self.report("live_changes_hold", f"the old command is refused: {self.output}")
+        elif not updates.keys() <= kept_updates(self.output).keys():
+            self.report("live_changes_hold", f"the old command undoes an update: {updates}")
 
     def check_refusal(self, exit_status: int) -> None:
         self.counts["refusals"] += 1
@@ -252,6 +273,8 @@ class Sequence:
             self.run.former_bests = earlier.former_bests
             is_superseded = not before.results.keys() <= after.results.keys()
             # A killed run may not have moved its link yet.
+            # After a reload, it is unknown which adapter was the best one at that moment.
+            is_superseded = is_superseded and not self.live.scales
             if is_superseded and before.links.get("best") in before.results and before.reason != "killed":
                 self.run.former_bests.add(before.links["best"])
 
@@ -262,10 +285,11 @@ class Sequence:
             inherited_steps=int(sources[0].rpartition("@")[2]) if sources else before.step,
             choices=self.run.choices,
             event=event,
-            scale=self.scale,
+            scale=self.scale_at_start,
             former_bests=self.run.former_bests,
             exit_status=exit_status,
             output=self.output,
+            live=self.live,
         )
         for invariant in INVARIANTS:
             for violation in invariant(attempt):
@@ -273,8 +297,9 @@ class Sequence:
         # A choice that was dropped with a warning isn't stored, so later runs have nothing to inherit.
         self.run.choices = {key: value for key, value in self.run.choices.items() if not attempt.has_dropped(key)}
         if sources:
-            self.compare_with_new_run(attempt.inherited_steps)
+            self.compare_with_new_run(max(attempt.inherited_steps, self.live.step_before_rate))
         self.counts.update({"resumes": int(is_resume), "forks": len(sources), "steps": len(attempt.records)})
+        self.counts.update({"updates": len(self.live.updates), "reloads": len(self.live.scales)})
         self.counts[f"ends as {after.reason}"] += 1
 
     def compare_with_new_run(self, inherited_steps: int) -> None:

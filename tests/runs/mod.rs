@@ -5,6 +5,7 @@ mod earlier_releases;
 mod early_stopping;
 mod folder;
 mod fork;
+mod live_changes;
 mod long_runs;
 mod open_steps;
 mod remote_store;

@@ -1,5 +1,6 @@
 //! `tina control`: the commands with which an operator changes a running job.
 
+mod changes;
 mod run_state;
 mod workers;
 
@@ -30,6 +31,10 @@ enum Action {
     Stop(Target),
     Scale(workers::ScaleArgs),
     Drain(workers::DrainArgs),
+    /// Change the learning rate, the number of steps, the evaluation interval or a limit, from the next step on
+    Update(changes::UpdateArgs),
+    /// Switch to the edited code of the rewards, from the next step on
+    Reload(Target),
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -39,5 +44,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         Action::Stop(target) => run_state::run(target, Order::Stop).await,
         Action::Scale(args) => workers::scale(args).await,
         Action::Drain(args) => workers::drain(args).await,
+        Action::Update(args) => changes::update(args).await,
+        Action::Reload(target) => changes::reload(target).await,
     }
 }

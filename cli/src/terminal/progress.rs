@@ -131,7 +131,10 @@ impl Progress {
             }
         }
         for eval in &status.evals {
-            if !eval.superseded && self.evals.insert(eval.step) {
+            // After a reload, the same step is evaluated again.
+            if eval.superseded {
+                self.evals.remove(&eval.step);
+            } else if self.evals.insert(eval.step) {
                 let measure = Measure::for_run(&status.evals);
                 lines.push((2 * eval.step + 1, self.evaluation(eval, measure)));
             }

@@ -158,6 +158,7 @@ pub(super) fn messages(
             .count() as u32,
         known: known.into_iter().map(|&version| version.into()).collect(),
         replay_config: String::new(),
+        updated_config: String::new(),
         replay_probe_tokens: record.probe_tokens,
     };
     (begin, groups)

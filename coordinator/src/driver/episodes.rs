@@ -1,7 +1,7 @@
 //! Starts multi-turn episodes, in the environment or in the run's caller, and forwards their model
 //! calls to rollout workers.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use serde_json::Value;
 use tina_base::{
@@ -20,7 +20,7 @@ use tina_reward::RewardScore;
 use tina_run::{folder::RunFolder, sampling::sampling_params};
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tokio::{
-    sync::mpsc::{self, UnboundedSender},
+    sync::mpsc::{self, UnboundedReceiver, UnboundedSender},
     task::JoinError,
 };
 use tokio_util::sync::CancellationToken;
@@ -34,7 +34,7 @@ use super::{
     round_tasks::RoundTasks,
 };
 
-/// Why an episode hasn't become a completion. It ends the run.
+/// Why an episode hasn't become a completion. It ends the run, or a reload.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EpisodeError {
     #[error(transparent)]
@@ -43,6 +43,8 @@ pub(super) enum EpisodeError {
     Decode(#[from] ModelError),
     #[error("an episode produced an invalid completion {0}")]
     InvalidCompletion(#[from] InvalidCompletion),
+    #[error("the environment fails before its first model call: {reason}{end_of_log}")]
+    Trial { reason: String, end_of_log: String },
     #[error(transparent)]
     Task(#[from] JoinError),
 }
@@ -89,13 +91,8 @@ impl Episodes {
             reasoning: config.reasoning_mode(),
             checked: Default::default(),
         };
-        let (calls, mut incoming) = mpsc::unbounded_channel();
-        let called = results.clone();
-        threads::spawn(async move {
-            while let Some(call) = incoming.recv().await {
-                let _ = called.send(TaskResult::Called(call));
-            }
-        });
+        let (calls, incoming) = mpsc::unbounded_channel();
+        threads::spawn(forward_calls(incoming, results.clone()));
 
         let section = &config.environment;
         let longest = section.max_tokens as usize;
@@ -181,19 +178,7 @@ impl Episodes {
             }
         };
 
-        let key = prompts::key(id.group, &task.tokens);
-        let row = task.row.as_deref().map(serde_json::from_str::<Value>);
-        let spec = EpisodeSpec {
-            group_id: id.group.to_wire(),
-            sample_index: id.index,
-            task: row.and_then(Result::ok).unwrap_or_default(),
-            seed: seed_of(&key),
-            evaluation: round.purpose() == Purpose::Eval,
-            key,
-            params,
-            generation: self.generation,
-        };
-
+        let spec = self.spec(id, task, params);
         let generation = self.generation;
         let results = self.results.clone();
         tasks.spawn(round, async move {
@@ -202,6 +187,61 @@ impl Episodes {
                 Err(error) => TaskResult::Failed(error.into()),
             });
         });
+    }
+
+    fn spec(&self, id: SampleId, task: &Prompt, params: v1::SamplingParams) -> EpisodeSpec {
+        let key = prompts::key(id.group, &task.tokens);
+        let row = task.row.as_deref().map(serde_json::from_str::<Value>);
+        EpisodeSpec {
+            group_id: id.group.to_wire(),
+            sample_index: id.index,
+            task: row.and_then(Result::ok).unwrap_or_default(),
+            seed: seed_of(&key),
+            evaluation: id.group.round().purpose() == Purpose::Eval,
+            key,
+            params,
+            generation: self.generation,
+        }
+    }
+
+    /// Starts the environment's edited program. It works if an episode gets as far as its first model call.
+    pub(super) fn reload_environment(
+        &self,
+        round: RoundId,
+        task: &Prompt,
+        params: v1::SamplingParams,
+        log: PathBuf,
+    ) -> Option<impl Future<Output = Result<Environment, EpisodeError>> + use<>> {
+        let format = self.environment()?.format().clone();
+        let section = self.config.environment.clone();
+        let results = self.results.clone();
+        let id = SampleId {
+            group: round.group(0),
+            index: 0,
+        };
+        let mut spec = self.spec(id, task, params);
+        // Further calls of this episode must count as outdated.
+        spec.generation = u64::MAX;
+
+        Some(async move {
+            let (calls, mut incoming) = mpsc::unbounded_channel();
+            let longest = section.max_tokens as usize;
+            let environment =
+                Environment::start(&section, longest, format, Some(log), calls).await?;
+            tokio::select! {
+                biased;
+                _ = incoming.recv() => {}
+                played = environment.play(spec) => check_trial(played?, &environment)?,
+            }
+            environment.mark_working();
+            threads::spawn(forward_calls(incoming, results));
+            Ok(environment)
+        })
+    }
+
+    pub(super) fn set_environment(&mut self, environment: Environment) {
+        self.player = Player::Environment(Arc::new(environment));
+        self.begin_generation();
     }
 
     fn rollout(
@@ -280,6 +320,26 @@ impl Episodes {
             });
         }
         samples
+    }
+}
+
+async fn forward_calls(
+    mut calls: UnboundedReceiver<ModelCall>,
+    results: UnboundedSender<TaskResult>,
+) {
+    while let Some(call) = calls.recv().await {
+        let _ = results.send(TaskResult::Called(call));
+    }
+}
+
+/// Checks an episode that has ended without a model call.
+fn check_trial(played: FinishedEpisode, environment: &Environment) -> Result<(), EpisodeError> {
+    match played.response.verdict {
+        RewardScore::Unscored(reason) if played.response.is_error => Err(EpisodeError::Trial {
+            reason,
+            end_of_log: environment.end_of_log(),
+        }),
+        _ => Ok(()),
     }
 }
 

@@ -8,6 +8,7 @@
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
 //! operator and of the stop policy, and ends the run. `replay` sends recorded steps to the learner again.
 //! `advantages` calls the user's advantage function. `scaling` starts and ends local workers.
+//! `update` changes the run's settings, and `reload` its programs.
 //! `setup` starts the components of a training run or an evaluation. `evaluation` records its results.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
@@ -18,10 +19,12 @@ mod ending;
 mod evaluation;
 mod execute;
 mod pacing;
+mod reload;
 mod replay;
 mod scaling;
 mod scoring;
 mod setup;
+mod update;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -101,6 +104,11 @@ pub(super) enum TaskResult {
     StatisticsComputed,
     /// A command from the program that drives the run.
     Command(CallerCommand),
+    /// The config in the run's folder has the newest update.
+    ConfigSaved,
+    /// The text is a warning.
+    ProgramEdited(String),
+    Reload(reload::ReloadProgress),
     /// A task has failed, which ends the run.
     Failed(Box<dyn std::error::Error + Send + Sync>),
 }
@@ -109,6 +117,7 @@ pub(super) enum TaskResult {
 pub(super) struct EventLoop {
     config: Arc<RunConfig>,
     settings: SettingsHistory,
+    changes: update::LiveChanges,
     scheduler: Scheduler,
     stop_policy: StopPolicy,
     /// Events that resulted from executing commands and still have to be passed to the scheduler.
@@ -207,6 +216,7 @@ impl EventLoop {
                 }),
             }
             self.timed(|this| {
+                this.switch_programs_if_due();
                 this.score();
                 // The last report waits for the reason why the run has ended.
                 if this.scheduler.end_reason().is_none() {
@@ -243,6 +253,7 @@ impl EventLoop {
             }
             Inbound::Order(order, address) => self.obey_operator(order, address),
             Inbound::Scaling(order) => self.change_workers(order),
+            Inbound::Change(order) => self.obey_change(order),
             Inbound::Note(text) => self.reporter.announce(text),
             Inbound::Refused(text) => self.reporter.warn(text),
             Inbound::Event(Event::Left(stream)) => {
@@ -316,6 +327,9 @@ impl EventLoop {
                 self.finish_advantages(stream, version, groups)
             }
             TaskResult::Command(command) => self.obey_caller(command),
+            TaskResult::ConfigSaved => self.save_run(),
+            TaskResult::ProgramEdited(warning) => self.report_edited_program(warning),
+            TaskResult::Reload(progress) => self.continue_reload(progress),
             TaskResult::Failed(error) => self.fail(error.to_string()),
         }
         self.handle_pending();

@@ -14,7 +14,7 @@ use tina_results::Comparison;
 use tina_results::statistics::mean;
 use tina_reward::RewardKind;
 use tina_run::{EndReason, folder::RunFolder, journal::ResumeState, sampling::sampling_params};
-use tina_scheduler::{LocalWorker, SchedulerPlan};
+use tina_scheduler::{LocalWorker, RunSchedule, SchedulerPlan};
 use tina_scoring::NeedsCaller;
 
 use super::{PreparedRun, suites};
@@ -219,6 +219,25 @@ fn saved_adapter(folder: &RunFolder, resumed: &ResumeState) -> Option<[u8; 32]> 
     std::fs::read(weights).ok().map(|bytes| sha256(&bytes))
 }
 
+/// Returns the last step and the evaluations of a run that has `done` steps.
+pub(super) fn schedule(config: &RunConfig, stop_after: Option<u64>, done: u64) -> RunSchedule {
+    let steps = config.run.steps.min(stop_after.unwrap_or(u64::MAX));
+    RunSchedule {
+        steps,
+        last_step_reason: if steps.max(done) < config.run.steps {
+            EndReason::StopAfter
+        } else {
+            EndReason::Finished
+        },
+        eval_after_sft: if config.sft.evaluate && config.eval.after {
+            config.end_of_sft()
+        } else {
+            None
+        },
+        eval_every: config.eval.every,
+    }
+}
+
 pub(super) fn plan(
     prepared: &PreparedRun,
     folder: &RunFolder,
@@ -230,18 +249,14 @@ pub(super) fn plan(
     let fixed = prepared.fixed_policies().iter();
     let training = prepared.training();
     let stop_after = training.and_then(|training| training.stop_after);
-    let steps = config.run.steps.min(stop_after.unwrap_or(u64::MAX));
     let done = resumed.tail.last().map_or(0, |record| record.step);
+    let schedule = schedule(config, stop_after, done);
     let mut learner_gpus = config.learner_devices();
     learner_gpus.retain(|device| device.is_gpu());
 
     SchedulerPlan {
-        steps,
-        last_step_reason: if steps.max(done) < config.run.steps {
-            EndReason::StopAfter
-        } else {
-            EndReason::Finished
-        },
+        steps: schedule.steps,
+        last_step_reason: schedule.last_step_reason,
         stages: config.stage_schedule(),
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
@@ -252,12 +267,8 @@ pub(super) fn plan(
         eval_samples: config.eval.samples,
         eval_before: config.eval.before,
         eval_after: config.eval.after,
-        eval_after_sft: if config.sft.evaluate && config.eval.after {
-            config.end_of_sft()
-        } else {
-            None
-        },
-        eval_every: config.eval.every,
+        eval_after_sft: schedule.eval_after_sft,
+        eval_every: schedule.eval_every,
         // A script would get an evaluation that it hasn't asked for.
         eval_on_resume: prepared.caller().is_none()
             && resumed.evals.last().is_some_and(|eval| eval.superseded),

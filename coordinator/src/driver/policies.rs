@@ -138,6 +138,12 @@ impl Policies {
         }
     }
 
+    pub(super) fn set_last_step(&mut self, step: u64) {
+        if let Some((_, schedule)) = &mut self.folder {
+            schedule.last_step = step;
+        }
+    }
+
     pub(super) fn write_if_due(&mut self, now: Duration) {
         if let Some((folder, schedule)) = &mut self.folder
             && let Some(write) = schedule.take_due(now)

@@ -1,6 +1,8 @@
 //! Records steps and evaluations, and reports progress to the journal, to status subscribers and to
 //! experiment trackers (`run.trackers`).
 
+mod changes;
+
 use std::{mem::replace, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
@@ -69,6 +71,9 @@ pub(super) struct Reporter {
     /// The most recent warnings, oldest first.
     warnings: Vec<String>,
     event_log: EventLog,
+    changes: Vec<v1::RunChange>,
+    /// The last step before the newest change of a learning rate or a reward. It may still be in training.
+    step_before_change: Option<u64>,
     /// When this process started to work on the run.
     started: Instant,
     /// The run's cumulative counters: the times from before this process resumed the run, and the
@@ -101,6 +106,8 @@ impl Reporter {
         Self {
             warnings: messages::warnings(shared.spec.run_dir.as_ref()),
             event_log: EventLog::default(),
+            changes: Vec::new(),
+            step_before_change: None,
             config,
             scorer,
             shared,
@@ -208,6 +215,7 @@ impl Reporter {
                 .merge(trained.unwrap_or_default()),
         };
         let mut record = step_record(done, prompts, &context);
+        record.precedes_change = self.step_before_change == Some(record.step);
         let mut timeline = record.timeline.take();
         if let Some(timeline) = &mut timeline {
             // The scheduler's clock doesn't include the time before the run was resumed.
@@ -376,6 +384,7 @@ impl Reporter {
             warnings: self.warnings.clone(),
             events: self.event_log.to_vec(),
             completions: self.completions.report(),
+            changes: self.changes.clone(),
             ..snapshot
         };
         if let Some(reason) = &self.end {

@@ -4,11 +4,14 @@
 use std::collections::BTreeMap;
 
 use tina_base::{RoundId, threads};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 #[derive(Default)]
 pub(super) struct RoundTasks {
     tokens: BTreeMap<RoundId, CancellationToken>,
+    /// Each running task holds a receiver.
+    running: watch::Sender<()>,
 }
 
 impl RoundTasks {
@@ -19,8 +22,10 @@ impl RoundTasks {
         task: impl Future<Output = ()> + Send + 'static,
     ) {
         let token = self.token(round);
+        let running = self.running.subscribe();
         threads::spawn(async move {
             token.run_until_cancelled(task).await;
+            drop(running);
         });
     }
 
@@ -34,6 +39,13 @@ impl RoundTasks {
         for token in self.tokens.split_off(&first).into_values() {
             token.cancel();
         }
+    }
+
+    /// The future completes when none of the present tasks can send a result any more.
+    pub(super) fn cancel_all(&mut self) -> impl Future<Output = ()> + use<> {
+        self.cancel_from(RoundId::eval(0));
+        let running = std::mem::take(&mut self.running);
+        async move { running.closed().await }
     }
 
     /// Forgets rounds that are finished.

@@ -17,7 +17,7 @@ pub(super) struct SaveSchedule {
     keep_every: u64,
     keep_last: u64,
     checkpoint_every: Option<u64>,
-    last_step: u64,
+    pub(super) last_step: u64,
     /// The unwritten adapters among those of the newest `keep_last` steps.
     waiting: BTreeMap<u64, (Version, Arc<Vec<u8>>)>,
     newest_step: u64,

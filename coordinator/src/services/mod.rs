@@ -4,10 +4,12 @@
 //! - [`Services`] owns the listening port and its access rules.
 //! - `streams` serves the workers and the learner, `adapters` serves weight sync, `models` the base
 //!   model, `status` and `scaling` status and control requests, and `reflection` the description of the API.
+//! - `changes` has the control requests that update a run or reload its programs.
 //! - [`Limits`] validates messages against the run's config, and `messages` converts them to
 //!   events.
 
 mod adapters;
+mod changes;
 mod limits;
 mod messages;
 mod models;
@@ -56,6 +58,7 @@ use tonic_health::{
 
 use self::reflection::LazyReflection;
 pub use self::{
+    changes::{Change, ChangeOrder, ChangeRefusal, ChangeReply},
     limits::{Limits, MessageError},
     models::ModelFiles,
     scaling::{ReplySender, ScalingOrder, WorkerChange},

@@ -17,7 +17,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{Inbound, Service, scaling::Replies};
+use super::{Change, Inbound, Service, scaling::Replies};
 
 #[derive(Clone, Copy, Debug)]
 pub enum Order {
@@ -217,6 +217,21 @@ impl control_server::Control for Service {
     ) -> Result<Response<ControlReply>, Status> {
         let message = "the run pauses after this step, until it is resumed";
         self.order(Order::Pause, request, message).await
+    }
+
+    async fn update(
+        &self,
+        mut request: Request<v1::UpdateRequest>,
+    ) -> Result<Response<ControlReply>, Status> {
+        let sets = std::mem::take(&mut request.get_mut().sets);
+        self.change(Change::Update(sets), request).await
+    }
+
+    async fn reload(
+        &self,
+        request: Request<ControlRequest>,
+    ) -> Result<Response<ControlReply>, Status> {
+        self.change(Change::Reload, request).await
     }
 
     async fn resume(

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{MessageError, Order, ScalingOrder, Service, Shared, limits::check_hello};
+use super::{ChangeOrder, MessageError, Order, ScalingOrder, Service, Shared, limits::check_hello};
 
 /// The capacity of a worker's command queue.
 const WORKER_OUTBOX: usize = 4096;
@@ -111,6 +111,7 @@ pub enum Inbound {
     /// An operator's order, with the address that it came from.
     Order(Order, Option<IpAddr>),
     Scaling(ScalingOrder),
+    Change(ChangeOrder),
     /// A line to show to the user.
     Note(String),
     Event(Event),

@@ -23,6 +23,8 @@ pub struct KeyInfo {
     /// The allowed range in words, or empty if any value is allowed.
     pub range: String,
     pub change: ChangeRule,
+    /// Whether `tina control update` may change the key in a running job.
+    pub is_live: bool,
     /// Which processes must reload when the key changes.
     pub reload: Reload,
     pub doc: String,
@@ -81,6 +83,7 @@ pub fn join_doc(lines: &[&str]) -> String {
 /// These attributes may come between the doc comment and the key, in this order:
 /// - `#[change = Fork(Samples, Evaluations)]` or `#[change = Resume]`: when the key may change, and
 ///   what that invalidates ([`ChangeRule`]). Before the section's name, it sets the default for its keys.
+/// - `#[live = true]`: the key may also change in a running job. It must be a number.
 /// - `#[reload = Learner]`: which processes must reload when the key changes ([`Reload`]). Before
 ///   the section's name, it sets the default for all its keys. Otherwise no process reloads.
 /// - `#[unit = "..."]`
@@ -99,6 +102,7 @@ macro_rules! section {
             $(
                 $(#[doc = $doc:expr])*
                 $(#[change = $change:ident $(($($artifact:ident),*))?])?
+                $(#[live = $live:literal])?
                 $(#[reload = $reload:ident])?
                 $(#[unit = $unit:literal])?
                 $(#[range = $range:expr $(, $why:literal)?])?
@@ -135,6 +139,7 @@ macro_rules! section {
                             unit: concat!($($unit)?),
                             range: String::new() $(+ &$crate::in_words::<$type>(&$range))?,
                             change: $crate::section!(@change _usual_change $(, $change $($($artifact)*)?)?),
+                            is_live: $crate::section!(@live $($live)?),
                             reload: $crate::section!(@reload _usual $(, $reload)?),
                             doc: $crate::join_doc(&[$($doc),*]),
                         }
@@ -175,6 +180,8 @@ macro_rules! section {
             invalidates: &[$($crate::Artifact::$artifact),*],
         }
     };
+    (@live) => { false };
+    (@live $live:literal) => { $live };
     (@reload $usual:expr) => { $usual };
     (@reload $usual:expr, $own:ident) => { $crate::Reload::$own };
     (@default) => { None };

@@ -5,7 +5,10 @@ use std::{
     fmt,
 };
 
-use crate::{Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey, documented_key};
+use crate::{
+    Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey, documented_key,
+    live::{SCHEDULE_KEYS, live_keys},
+};
 
 /// Keys of these names may hold the path of an input whose content is compared, so the path may change.
 pub const FILE_KEYS: [&str; 5] = [
@@ -46,6 +49,29 @@ pub struct SettingChange {
 impl SettingChange {
     /// Lists the changes that may affect results. A file that has only moved is no change.
     pub fn between(was: &RunConfig, is: &RunConfig) -> Vec<Self> {
+        let mut changes = Self::all_between(was, is);
+        changes.retain(|change| change.rule().allowed != Mutability::Operational);
+
+        // The other keys of a reward that was added, removed or replaced are no news.
+        let replaced: Vec<String> = changes
+            .iter()
+            .filter_map(|change| Some(change.key.strip_suffix("kind")?.to_owned()))
+            .collect();
+        let is_implied = |key: &str| replaced.iter().any(|reward| key.starts_with(reward));
+        changes.retain(|change| change.key.ends_with(".kind") || !is_implied(&change.key));
+        changes
+    }
+
+    /// Lists the changes of the keys that a running job can change, and of those that follow from them.
+    pub fn live_between(was: &RunConfig, is: &RunConfig) -> Vec<Self> {
+        let live = live_keys();
+        let mut changes = Self::all_between(was, is);
+        changes
+            .retain(|change| live.contains(&change.key) || SCHEDULE_KEYS.contains(&&*change.key));
+        changes
+    }
+
+    fn all_between(was: &RunConfig, is: &RunConfig) -> Vec<Self> {
         let (was, is) = (values(was), values(is));
         let keys: BTreeSet<&String> = was.keys().chain(is.keys()).collect();
         let text = |value: Option<&String>| value.map_or("unset", String::as_str).to_owned();
@@ -60,16 +86,6 @@ impl SettingChange {
                 });
             }
         }
-
-        changes.retain(|change| change.rule().allowed != Mutability::Operational);
-
-        // The other keys of a reward that was added, removed or replaced are no news.
-        let replaced: Vec<String> = changes
-            .iter()
-            .filter_map(|change| Some(change.key.strip_suffix("kind")?.to_owned()))
-            .collect();
-        let is_implied = |key: &str| replaced.iter().any(|reward| key.starts_with(reward));
-        changes.retain(|change| change.key.ends_with(".kind") || !is_implied(&change.key));
         changes
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize};
 use tina_config_schema::toml::{Table, Value};
 
-use crate::documented_key;
+use crate::{documented_key, live::LiveValues};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -29,6 +29,8 @@ pub struct Choices {
     /// This has the dotted path of every chosen value, and of the tables and lists around it.
     #[serde(deserialize_with = "with_documented_keys")]
     pub(crate) origins: BTreeMap<String, SettingOrigin>,
+    #[serde(default)]
+    pub(crate) live: LiveValues,
     /// Whether every value of the config in the run's folder counts as written, and not only the edits.
     #[serde(skip)]
     pub(crate) takes_config_as_written: bool,

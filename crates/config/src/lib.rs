@@ -16,7 +16,7 @@
 //!   forked run has changed.
 //! - `resolve`: takes the steps above for any start, and adds what a resumed run or a fork inherits.
 //!   `choices`: who chose each setting.
-//! - `limit`: the limits of time and cost.
+//! - `limit`: the limits of time and cost. `live`: the keys that may change in a running job.
 //! - `unset`: keys that `{ unset = true }` returns to their defaults.
 //! - `warnings`: settings that are valid, but have no useful effect.
 //! - `aliases`: the older names of sections and keys. `run_reference`: the syntax `RUN@ADAPTER`.
@@ -39,6 +39,7 @@ mod files;
 mod foreign;
 mod grammar;
 mod limit;
+mod live;
 mod migration;
 mod paths;
 mod placement;
@@ -66,6 +67,7 @@ pub use device_overrides::overrides_with_devices;
 pub use differences::differing_settings;
 use files::ConfigFiles;
 pub use limit::RunLimit;
+pub use live::{UpdateError, live_keys};
 pub use migration::migrate_stored;
 pub use programs::{MissingProgramOrKey, is_script};
 pub use reference::{SetKey, without_paths};

@@ -91,6 +91,11 @@ fn missing(command: &[String]) -> Option<&str> {
 }
 
 impl RunConfig {
+    /// Whether a reward, the environment or the advantage function is the user's code.
+    pub fn has_programs(&self) -> bool {
+        commands(&mut self.clone()).any(|(_, command)| !command.is_empty())
+    }
+
     /// Returns the files that the commands of reward programs and environments name, each with the
     /// config key of its command.
     pub fn program_files(&self) -> Vec<(String, PathBuf)> {

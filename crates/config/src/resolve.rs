@@ -1,7 +1,8 @@
 //! Resolves the config of a new, resumed or forked run. A key takes its value from the first of these
 //! that has one:
 //!
-//! 1. `--set`, and then the user's files. Of the config in a run's folder, only the edits count here.
+//! 1. An update of the resumed run that still holds (`live`), `--set`, and then the user's files.
+//!    Of the config in a run's folder, only the edits count here.
 //! 2. The choices of the run whose folder has that config.
 //! 3. The choices of the resumed run or of the parent, as far as the key's rule lets them be inherited.
 //! 4. For a resumed run, what it has derived. For a fork, only its parent's constant defaults.
@@ -21,7 +22,7 @@ use tina_config_schema::{
 use crate::{
     ChangeRule, Check, Choices, ConfigError, RunConfig, SettingOrigin, aliases, change_rule,
     changes::key_info, check, documented_key, escapes, files::ConfigFiles, invalid_config,
-    migration::former_defaults, retain_keys, value_at,
+    live::LiveValues, migration::former_defaults, retain_keys, value_at,
 };
 
 /// Either key limits a run's length, so an inherited one would defeat the other one.
@@ -86,11 +87,15 @@ pub(crate) fn resolve(
     }
 
     let of_owner = owner.and_then(|owner| split_edits(&mut root, files.text(), owner, sets));
-    let in_files = if of_owner.is_some() {
-        BTreeMap::new()
+    let (in_files, live) = if of_owner.is_some() {
+        (BTreeMap::new(), LiveValues::of_edits(&root, sets, start))
     } else {
-        tree::places(&root)
+        (
+            tree::places(&root),
+            LiveValues::of_files(&root, sets, start),
+        )
     };
+    let sets = &[sets, &live.overrides()].concat();
     // Programs may have been copied next to the config in a run's folder.
     let folder = owner.map_or_else(PathBuf::new, |_| files.folder(None).to_owned());
     let mut choices_by_file = BTreeMap::new();
@@ -124,6 +129,7 @@ pub(crate) fn resolve(
     }
     let choices = Choices {
         given: config.to_toml(),
+        live,
         takes_config_as_written: false,
         origins: origins(&root, &in_files, &choices_by_file, start),
     };

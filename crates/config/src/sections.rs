@@ -41,6 +41,7 @@ section! {
         /// Number of training steps, each on one batch of prompts. If data.epochs is set and this
         /// key is 0 or unset, the number of steps is computed from data.epochs.
         #[change = Resume]
+        #[live = true]
         #[unit = "steps"]
         steps: u64 = 100;
         /// Keep the adapter of every n-th step on disk. 0: keep only the newest ones (keep_last).
@@ -63,6 +64,7 @@ section! {
         max_reward_outage_s: f64 = 300.0;
         /// Wall-time limit of the run, summed over all restarts. The run ends in time for a last
         /// evaluation, and at the latest 30 s after the limit; `--resume` with a higher limit continues it.
+        #[live = true]
         #[unit = "hours"]
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
@@ -751,6 +753,8 @@ section! {
         all_turns: bool = false;
         /// Peak learning rate of SFT. Unset: twice learner.lr, or ten times learner.lr if
         /// min_lr_ratio is below 1. If learner.lr is unset too, its default for a new adapter counts.
+        #[live = true]
+        #[reload = Nobody]
         #[range = positive_to(1.0)]
         lr: Option<f64> = None;
         /// Steps of learning-rate warm-up at the start of SFT. Set it above 0 when starting from a
@@ -828,6 +832,8 @@ section! {
         optimizer: OptimizerName = OptimizerName::AdamW;
         /// Peak learning rate (the paper: 1e-6). Unset: derived from the model, and a third of that
         /// after SFT steps or with lora.init_from. Otherwise algorithm.self_imitation or entropy_bonus halves it.
+        #[live = true]
+        #[reload = Nobody]
         #[range = positive_to(1.0)]
         lr: Option<f64> = None;
         /// Shape of the learning rate's decay after the warm-up.
@@ -838,6 +844,7 @@ section! {
         /// Steps of learning-rate warm-up, during which the rate rises to `lr`. Unset: a tenth of
         /// schedule_steps.
         #[change = EachStart]
+        #[reload = Nobody]
         #[unit = "steps"]
         warmup_steps: Option<u64> = None;
         /// Start the warm-up at a learning rate of 0, as `transformers` does, so that the first
@@ -846,6 +853,7 @@ section! {
         /// Length of the learning-rate schedule, including the warm-up. It starts after the SFT
         /// steps, which have their own schedule. Unset: the rest of run.steps.
         #[change = EachStart]
+        #[reload = Nobody]
         #[unit = "steps"]
         #[range = 1..]
         schedule_steps: Option<u64> = None;
@@ -1040,6 +1048,7 @@ section! {
         after: bool = true;
         /// Also evaluate every n steps. 0: never.
         #[change = Resume]
+        #[live = true]
         #[unit = "steps"]
         every: u64 = 0;
         /// Early stopping: end the run after this many consecutive evaluations without improvement,
@@ -1196,6 +1205,7 @@ section! {
         usd_per_hour: f64 = 0.0;
         /// Maximum total cost of the run. The run ends at this budget in the same
         /// way as with `run.max_hours`.
+        #[live = true]
         #[unit = "USD"]
         #[range = POSITIVE]
         budget_usd: Option<f64> = None;

@@ -344,6 +344,7 @@ impl Runs {
             "bottleneck": bottleneck,
             "steps": Value::from_iter(steps.iter().map(json::step)),
             "evals": Value::from_iter(evals.iter().map(json::eval)),
+            "changes": tina_run::changes::read(reader, &run.folder)?,
             "best": best,
             "measure": measure,
             "has_accuracy": measure.has_accuracy(),

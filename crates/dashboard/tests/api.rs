@@ -424,3 +424,16 @@ async fn a_fork_is_reported_without_the_user_s_folders() {
     let shown = r#"data.source: was "a.jsonl", is "b.jsonl""#;
     assert_eq!(fork["changes"][0], shown);
 }
+
+#[tokio::test]
+async fn an_open_dashboard_learns_of_a_change() {
+    let run = FakeRun::begin((2, 2));
+    run.step(1);
+    let folder = run.end().await;
+    crate::fake_run::mark_as_edited(folder.path(), 1);
+
+    let (runs, name) = runs(folder.path());
+    let change = &get_json(&runs, &format!("run/{name}/1"))["changes"][0];
+    assert_eq!(change["step"], 1);
+    assert_eq!(change["changes"][0], "<b>.py (reward.0.path): changed");
+}

@@ -196,13 +196,17 @@ async fn parent_and_child() -> TempDir {
 }
 
 fn assert_fork_is_marked(browser: &mut Browser) {
+    let words = r#"from parent after step 5 (data.source: was "<b>.jsonl", is "b.jsonl")"#;
+    assert_step_5_is_marked(browser, words);
+}
+
+fn assert_step_5_is_marked(browser: &mut Browser, words: &str) {
     // The marker's label is the only thing that is drawn above the plot's area.
     let label = format!(
         "{{ const plot = {FIRST_PLOT};
             plot.ctx.getImageData(plot.valToPos(5, 'x', true) - 10, 0, 20, plot.bbox.top - 2).data.some(Boolean) }}"
     );
     assert_eq!(browser.eval(&label), true);
-    let words = r#"from parent after step 5 (data.source: was "<b>.jsonl", is "b.jsonl")"#;
     let text = browser.eval("document.body.innerText");
     assert!(text.as_str().unwrap().contains(words), "{text}");
 }
@@ -241,5 +245,23 @@ async fn a_fork_is_marked_in_the_curves_the_comparison_and_a_report() {
     browser.open(&saved_report(&folder.path().join("child")));
     browser.wait(FIRST_PLOT);
     assert_fork_is_marked(&mut browser);
+    assert_eq!(browser.thrown, Vec::<String>::new());
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_is_marked_in_the_curves_and_a_report() {
+    let folder = parent_and_child().await;
+    let run_dir = folder.path().join("parent");
+    crate::fake_run::mark_as_edited(&run_dir, 5);
+    let url = format!("{}/#run=parent", served(folder.path()).await);
+    let mut browser = browser_at(&url);
+
+    for url in [url, saved_report(&run_dir)] {
+        browser.open(&url);
+        browser.wait(FIRST_PLOT);
+        let words = "Changed after step 5 (<b>.py (reward.0.path): changed)";
+        assert_step_5_is_marked(&mut browser, words);
+    }
     assert_eq!(browser.thrown, Vec::<String>::new());
 }

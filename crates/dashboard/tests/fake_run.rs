@@ -75,6 +75,20 @@ pub(crate) fn mark_as_fork(run_dir: &Path, parent: &str, step: u64, change: &str
     journal.execute(insert, [forks.to_string()]).unwrap();
 }
 
+/// Makes the run one whose reward was edited after `step`.
+pub(crate) fn mark_as_edited(run_dir: &Path, step: u64) {
+    let config = fs::read_to_string(run_dir.join(CONFIG_FILE)).unwrap();
+    let stage = |after_step: u64, digest: &str| {
+        let programs = json!({"<b>.py (reward.0.path)": digest});
+        let digests = json!({"dataset": "", "teacher": [null, null], "programs": programs});
+        json!({"after_step": after_step, "config": config, "digests": digests})
+    };
+    let history = json!([stage(0, "old"), stage(step, "new")]);
+    let insert = "INSERT INTO meta VALUES ('settings_history', ?1, 0)";
+    let journal = rusqlite::Connection::open(run_dir.join(JOURNAL_FILE)).unwrap();
+    journal.execute(insert, [history.to_string()]).unwrap();
+}
+
 impl FakeRun {
     /// Starts a run with no steps. `batch` is the number of prompts per step and completions per
     /// prompt.

@@ -86,9 +86,9 @@ function runTable(metric, run, smoothing) {
     return [steps, values, ...bounds];
   }
 
-  // No mean reaches across a fork, where it would show the new settings' effect before they apply.
+  // No mean reaches across a fork or a change, where it would show the new settings' effect before they apply.
   const half = metric.isExact ? 0 : Math.floor((values.length * smoothing) / 200);
-  const ends = [...forksOf(run).map((fork) => steps.findLastIndex((step) => step <= fork.step) + 1), values.length];
+  const ends = [...markersOf(run).map((marker) => steps.findLastIndex((step) => step <= marker.step) + 1), values.length];
   ends.sort((one, other) => one - other);
   const smoothed = ends.flatMap((end, at) => smooth(values.slice(ends[at - 1] ?? 0, end), half));
   return [steps, smoothed, values];
@@ -210,7 +210,7 @@ class Chart {
       hooks: {
         setCursor: [() => this.showValues()],
         setSelect: [() => this.zoomToSelection()],
-        draw: [(/** @type {any} */ plot) => drawForkMarkers(plot, this.options.curves)],
+        draw: [(/** @type {any} */ plot) => drawMarkers(plot, this.options.curves)],
       },
     };
     const Plot = /** @type {any} */ (uPlot);

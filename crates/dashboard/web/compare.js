@@ -43,7 +43,8 @@ function groupBySetting(listed) {
   for (const { name, settings: withSeed } of listed) {
     const settings = Object.fromEntries(Object.entries(withSeed).filter(([key]) => key !== SEED_KEY));
     const run = known.get(name);
-    const key = JSON.stringify([settings, forksOf(run).map((fork) => [fork.step, fork.changes])]);
+    const newRates = changesOf(run).filter(({ changes }) => changes.some((change) => change.includes('.lr: ')));
+    const key = JSON.stringify([settings, forksOf(run).map((fork) => [fork.step, fork.changes]), newRates]);
     const group = groups.get(key) ?? { key, name, settings, runs: [], done: 0, planned: 0 };
     group.runs.push(run);
     group.done = Math.max(group.done, run.done);

@@ -34,7 +34,7 @@ async function refresh(name) {
   const ending = ({ evals }) => JSON.stringify([evals.length, evals.at(-1)]);
   const evals = old && ending(old) === ending(answer) ? old.evals : answer.evals;
   known.set(name, { ...answer, steps, evals, about: answer.about ?? old.about });
-  return !old || answer.steps.length > 0 || answer.evals.length !== old.evals.length;
+  return !old || answer.steps.length > 0 || evals !== old.evals || JSON.stringify(answer.changes) !== JSON.stringify(old.changes);
 }
 
 /** Rounds of a run whose completions can be had: `[purpose, step]`, in order. */

@@ -1,4 +1,4 @@
-// Shows where a run was forked from another one: a line in the header, and a marker in each chart.
+// Shows where a run was forked from another one, or changed: a line in the header, and a marker in each chart.
 
 /** @typedef {{ parent: string, parent_id: string, step: number, changes: string[] }} Fork */
 
@@ -7,6 +7,18 @@
  * @param {{ about: { forks?: Fork[] } }} run
  */
 const forksOf = (run) => run.about.forks ?? [];
+
+/**
+ * Returns where an update, a reload or a resume has changed a run, oldest first.
+ * @param {{ changes?: { step: number, changes: string[] }[] }} run
+ */
+const changesOf = (run) => run.changes ?? [];
+
+/**
+ * Returns the steps at which a run's curves are marked.
+ * @param {any} run
+ */
+const markersOf = (run) => [...forksOf(run).map(({ step }) => ({ step, label: 'fork' })), ...changesOf(run).map(({ step }) => ({ step, label: 'change' }))];
 
 /** @param {Fork} fork */
 const forkOrigin = (fork) => `from ${fork.parent} after step ${fork.step}`;
@@ -30,6 +42,16 @@ function forkLines(runs, listed) {
     forksOf(run).map((fork) => {
       const origin = `${runs.length > 1 ? `${run.name}: forked` : 'Forked'} ${forkOrigin(fork)}`;
       return el('li', { style: `--run: var(--run-${at})` }, el('b', {}, origin), ` (${forkChanges(fork)}) `, parentLink(fork));
+    }),
+  );
+}
+
+/** @param {any[]} runs */
+function changeLines(runs) {
+  return runs.flatMap((run, at) =>
+    changesOf(run).map(({ step, changes }) => {
+      const subject = `${runs.length > 1 ? `${run.name}: changed` : 'Changed'} after step ${step}`;
+      return el('li', { style: `--run: var(--run-${at})` }, el('b', {}, subject), ` (${changes.join('; ')})`);
     }),
   );
 }
@@ -58,11 +80,11 @@ async function overlayParent(fork) {
 }
 
 /**
- * Draws a dashed line at each fork, in the colour of its curve.
+ * Draws a dashed line at each fork and change, in the colour of its curve.
  * @param {any} plot
  * @param {Curve[]} curves
  */
-function drawForkMarkers(plot, curves) {
+function drawMarkers(plot, curves) {
   const { ctx, bbox } = plot;
   const labelled = new Set();
   ctx.save();
@@ -74,16 +96,16 @@ function drawForkMarkers(plot, curves) {
 
   curves.forEach((curve, at) => {
     ctx.strokeStyle = ctx.fillStyle = colour(`run-${at}`);
-    for (const { step } of forksOf(curve.runs[0])) {
+    for (const { step, label } of markersOf(curve.runs[0])) {
       if (step < plot.scales.x.min || step > plot.scales.x.max) continue;
       const x = Math.round(plot.valToPos(step, 'x', true)) + 0.5;
       ctx.beginPath();
       ctx.moveTo(x, bbox.top);
       ctx.lineTo(x, bbox.top + bbox.height);
       ctx.stroke();
-      const width = ctx.measureText('fork ').width;
+      const width = ctx.measureText(`${label} `).width;
       if ([...labelled].some((other) => Math.abs(other - x) < width)) continue;
-      ctx.fillText('fork', x, bbox.top);
+      ctx.fillText(label, x, bbox.top);
       labelled.add(x);
     }
   });

@@ -195,7 +195,7 @@ async function show(fresh) {
   byId('state').replaceChildren(...runs.map(line));
   const told = (run) => run.notes.concat(run.about.turn ?? []).map((note) => (runs.length > 1 ? `${run.name}: ${note}` : note));
   byId('notes').replaceChildren(...runs.flatMap(told).map((note) => el('li', {}, note)));
-  updateChildren(byId('forks'), ...forkLines(runs, listedNames), ...supersededLines(runs));
+  updateChildren(byId('forks'), ...forkLines(runs, listedNames), ...changeLines(runs), ...supersededLines(runs));
   showImprove(runs[0]);
   const offered = (name) => (name === 'compare' ? !byId('runs').hidden : !saved || !['logs', 'ask'].includes(name));
   const links = Object.entries(VIEWS).filter(([name]) => offered(name));

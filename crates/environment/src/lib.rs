@@ -119,6 +119,10 @@ impl Environment {
         self.programs.end_of_log()
     }
 
+    pub fn format(&self) -> &ChatFormat {
+        &self.model.format
+    }
+
     pub fn tokenizer(&self) -> &Tokenizer {
         &self.model.format.text.tokenizer
     }

@@ -62,6 +62,13 @@ pub fn resolve_settings(
     let mut settings = Settings::resolve(path, owner.as_ref(), sets, start, check_config)?;
     settings.config = follow_moved_run(path, settings.config, sets);
 
+    let updates = settings.choices.updates();
+    if !updates.is_empty() {
+        notify(&format!(
+            "kept from `tina control update`, in place of the values that the run began with: {}",
+            updates.join(", ")
+        ));
+    }
     if let Some(earlier) = &earlier {
         if let StartFrom::Run(run_dir) = from {
             report_resumed(run_dir, &earlier.config, &settings.config, &notify)?;

@@ -183,7 +183,7 @@ impl<'a> Parent<'a> {
                 .map(ToString::to_string),
         );
         let programs = ProgramDigests::compute(config);
-        contents.extend(programs.changed_since(&self.earlier.programs).cloned());
+        contents.extend(programs.changed_since(&self.programs_of(step)?).cloned());
         changes.extend(contents.iter().map(|what| format!("{what}: changed")));
 
         Ok(Fork {
@@ -304,6 +304,16 @@ impl<'a> Parent<'a> {
                 held_out.len()
             )
         }))
+    }
+
+    /// Returns the programs that have scored `step`. The parent may have gone on with edited ones.
+    fn programs_of(&self, step: u64) -> Result<ProgramDigests, PrepareError> {
+        Ok(match self.journal.update(step.max(1))? {
+            Some(record) if !record.program_digests.is_empty() => {
+                ProgramDigests::from_json(&record.program_digests)
+            }
+            _ => self.earlier.programs.clone(),
+        })
     }
 
     fn config_of(&self, step: u64) -> &RunConfig {

@@ -39,7 +39,7 @@ impl RunHistory {
     pub fn new(
         earlier: &EarlierStart,
         record: &RunRecord,
-        stage: Stage,
+        mut stage: Stage,
         choices: Choices,
         fork: Option<Fork>,
         pass_rates: Vec<ResultsCopy>,
@@ -53,6 +53,7 @@ impl RunHistory {
             && (invalidated.contains(&Artifact::Scores)
                 || invalidated.contains(&Artifact::Samples));
 
+        stage.digests.programs = programs.by_file().clone();
         let mut settings = earlier.settings.clone();
         settings.continue_with(stage);
         settings.choices = choices;

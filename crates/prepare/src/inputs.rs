@@ -187,7 +187,9 @@ impl Inputs {
             digests: StageDigests {
                 dataset: self.data.digest(),
                 teacher: self.record.origin.teacher_digests.clone(),
+                ..StageDigests::default()
             },
+            is_reloaded: false,
         }
     }
 

@@ -56,6 +56,8 @@ pub enum AdapterChange {
     Save(Version, Arc<Vec<u8>>),
     /// Makes `best` point to the adapter of a step.
     SetBest(u64),
+    /// Keeps the best adapter for good, because its evaluation is superseded.
+    RetireBest,
     /// Removes the adapters of all steps after the first field. The second field is the remaining
     /// step with the best evaluation.
     RollBack(u64, Option<u64>),
@@ -172,6 +174,7 @@ impl AdapterWriter {
             }
             AdapterChange::Save(version, bytes) => self.save(version, &bytes)?,
             AdapterChange::SetBest(step) => self.set_best(step)?,
+            AdapterChange::RetireBest => self.keep.former_best.extend(self.best.take()),
             AdapterChange::LeaveImprovement => {
                 self.keeps_improvement = false;
                 self.point_to_saved(self.best)?;

@@ -58,7 +58,7 @@ pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
 /// The conversation log of `tina serve --keep-conversations`.
 pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
-const LOGS: &str = "logs";
+pub const LOGS: &str = "logs";
 
 /// The subfolder in which an overwritten run is kept until its successor has completed a step.
 const OVERWRITTEN_RUN: &str = "overwritten-run";

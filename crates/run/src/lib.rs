@@ -22,6 +22,7 @@
 pub mod adapters;
 pub mod atomic;
 pub mod attempt;
+pub mod changes;
 pub mod corrections;
 pub mod folder;
 pub mod fork;

@@ -1,13 +1,13 @@
-//! The config that each step of a run was trained with. It changes when a run is forked, or resumed
+//! The config that each step of a run was trained with. It changes when a run is forked, updated, or resumed
 //! with another schedule, and a step can only be replayed with its own.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use serde::{Deserialize, Serialize};
 use tina_config::{Choices, RunConfig, Settings};
 
 use crate::{
-    journal::{JournalError, JournalReader, JournalWrite},
+    journal::{JournalError, JournalReader, JournalWrite, fingerprint},
     upgrade::settings::{PartialChoices, unrecorded_stage},
 };
 
@@ -17,14 +17,19 @@ pub struct Stage {
     pub after_step: u64,
     pub config: RunConfig,
     pub digests: StageDigests,
+    /// Whether `tina control reload` has begun this stage.
+    pub is_reloaded: bool,
 }
 
-/// The content of the inputs that a replay needs, and that the config only names by their location.
+/// The content of the inputs that the config only names by their location.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StageDigests {
     pub dataset: String,
     /// The digests of the teacher's model and adapter, as far as they are known.
     pub teacher: [Option<String>; 2],
+    /// The digest of each program's file. Earlier releases recorded none.
+    #[serde(default)]
+    pub programs: BTreeMap<String, String>,
 }
 
 impl StageDigests {
@@ -40,6 +45,8 @@ pub(crate) struct StoredStage {
     pub(crate) after_step: u64,
     pub(crate) config: String,
     pub(crate) digests: StageDigests,
+    #[serde(default)]
+    pub(crate) is_reloaded: bool,
     /// Only the last stage has these.
     pub(crate) choices: Option<Choices>,
     #[serde(flatten, skip_serializing)]
@@ -69,6 +76,7 @@ impl SettingsHistory {
                 after_step: stage.after_step,
                 config: config.map_err(|error| JournalError::Other(error.to_string()))?,
                 digests: stage.digests.clone(),
+                is_reloaded: stage.is_reloaded,
             });
         }
 
@@ -84,7 +92,7 @@ impl SettingsHistory {
         &self.stages
     }
 
-    /// Returns the config that the run last started with.
+    /// Returns the config that the run last started with, including later updates.
     pub fn latest(&self) -> Option<&RunConfig> {
         self.stages.last().map(|stage| &stage.config)
     }
@@ -110,15 +118,15 @@ impl SettingsHistory {
     pub fn continue_with(&mut self, mut next: Stage) {
         // The learner may have an unrecorded step with the settings that are replaced here. A new stage
         // tells it to discard that step, even if it returns to the settings from before.
-        let is_replacement = self
-            .stages
-            .iter()
-            .any(|stage| stage.after_step == next.after_step);
+        let mut stages = self.stages.iter();
+        let replaced = stages.find(|stage| stage.after_step == next.after_step);
+        next.is_reloaded |= replaced.is_some_and(|stage| stage.is_reloaded);
+        let needs_own_stage = replaced.is_some() || next.is_reloaded;
         self.stages
             .retain(|stage| stage.after_step < next.after_step);
         match self.stages.last() {
             Some(last)
-                if !is_replacement
+                if !needs_own_stage
                     && last.config == next.config
                     && last.digests == next.digests =>
             {
@@ -131,17 +139,30 @@ impl SettingsHistory {
     }
 
     pub fn journal_write(&self) -> JournalWrite {
+        JournalWrite::SettingsHistory(self.to_json())
+    }
+
+    /// Like [`Self::journal_write`], but a resume then also expects the latest learning rates.
+    pub fn update_write(&self) -> JournalWrite {
+        JournalWrite::UpdatedSettings {
+            history: self.to_json(),
+            fingerprint: self.latest().map(fingerprint).unwrap_or_default(),
+        }
+    }
+
+    fn to_json(&self) -> String {
         let stored = self.stages.iter().map(|stage| StoredStage {
             after_step: stage.after_step,
             config: stage.config.to_toml(),
             digests: stage.digests.clone(),
+            is_reloaded: stage.is_reloaded,
             ..StoredStage::default()
         });
         let mut stored = Vec::from_iter(stored);
         if let Some(last) = stored.last_mut() {
             last.choices = Some(self.choices.clone());
         }
-        JournalWrite::SettingsHistory(serde_json::json!(stored).to_string())
+        serde_json::json!(stored).to_string()
     }
 }
 
@@ -157,6 +178,7 @@ mod tests {
                 after_step,
                 config: RunConfig::from_toml(&text).unwrap(),
                 digests: StageDigests::default(),
+                is_reloaded: false,
             }
         };
         let rates = |history: &SettingsHistory| {

@@ -88,6 +88,7 @@ pub fn status_from_folder(
         step,
         version: tail.last().and_then(|record| record.version.clone()),
         warnings: messages::warnings(run_dir),
+        changes: crate::changes::read(&journal, run_dir)?,
         improvement: current_improvement(&run_dir.join(ADAPTERS)).unwrap_or_default(),
         ..v1::RunStatus::default()
     };

@@ -49,11 +49,11 @@ impl Scheduler {
         self.paused
     }
 
-    /// Whether a pause or a stop lets this step or evaluation begin.
+    /// Whether a pause, a stop or a hold lets this step or evaluation begin.
     pub(super) fn may_begin(&self, id: RoundId) -> bool {
         // A pause lets the open steps finish, and these can't be trained before a due evaluation.
         let unblocks_steps = id.purpose() == Purpose::Eval && self.rounds.newest_step().is_some();
-        self.stop_request.is_none() && (!self.paused || unblocks_steps)
+        self.stop_request.is_none() && !self.is_held && (!self.paused || unblocks_steps)
     }
 
     /// Ends the run, or schedules its end. Returns the commands that must be executed at once.
@@ -94,7 +94,7 @@ impl Scheduler {
     }
 
     /// Frees the workers, the rewards and the environment for the work that remains.
-    fn drop_steps_after(&mut self, last: u64) {
+    pub(super) fn drop_steps_after(&mut self, last: u64) {
         let first = RoundId::train(last.saturating_add(1));
         if self.rounds.open.split_off(&first).is_empty() {
             return;

@@ -18,6 +18,7 @@
 //!   `numerics` says when those must be equal, and `direct` schedules weight sync over NCCL.
 //! - `ending` decides what a pause, a stop or an early end means for the open steps, and keeps the reason.
 //! - `scaling` starts and drains workers on an operator's request.
+//! - `changes` takes a new schedule, and holds the run while its rewards are exchanged.
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
 //! - `deadlines` enforces timeouts, `timeline` records where the time goes, and `snapshot` builds
 //!   status reports.
@@ -30,6 +31,7 @@
 
 mod address;
 pub mod budget;
+mod changes;
 mod deadlines;
 mod direct;
 mod dispatch;
@@ -62,6 +64,7 @@ use tina_results::{RestoredState, end::EndReason};
 
 pub use self::{
     address::{Address, StreamId},
+    changes::RunSchedule,
     rounds::episodes::{call_ids, episode_of},
     scaling::{
         DeviceList, LocalWorker, RequestId, ScalingCommand, ScalingError, ScalingEvent,
@@ -105,6 +108,8 @@ pub struct Scheduler {
     /// Since when the run has been blocked by a missing worker or learner.
     missing_since: Option<Duration>,
     paused: bool,
+    /// Whether the run waits for other rewards.
+    is_held: bool,
     /// The last step that the caller of a paced run has allowed.
     allowed_steps: u64,
     stop_request: Option<StopRequest>,
@@ -307,7 +312,7 @@ impl Scheduler {
             if self.rounds.open.values().any(Round::is_complete) && self.close_rounds() {
                 continue;
             }
-            if !self.has_work_left() && self.may_finish() {
+            if !self.has_work_left() && self.may_finish() && !self.is_held {
                 return self.finish();
             }
             return self.dispatch();

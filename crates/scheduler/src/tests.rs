@@ -1,6 +1,7 @@
 //! Tests the scheduler in individual scenarios. `simulation` combines them at random.
 
 mod ahead;
+mod changes;
 mod dispatch;
 mod ending;
 mod learner;

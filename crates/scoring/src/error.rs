@@ -28,6 +28,15 @@ pub enum ScoringError {
          per = \"completion\""
     )]
     WholeStepWithDynamicSampling { reward: Arc<str> },
+    /// An edited program fails on the control, which its old code has scored.
+    #[error(
+        "reward {reward:?} fails on a completion that it has scored before: {reason}{end_of_log}"
+    )]
+    FailsOnControl {
+        reward: Arc<str>,
+        reason: String,
+        end_of_log: String,
+    },
     /// `reason` is the one that is recorded with the first unscored completion.
     #[error(
         "reward {reward:?} could not rank any group: {reason}. The step has not been trained; once the judge \

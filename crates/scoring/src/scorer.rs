@@ -8,8 +8,7 @@
 //!
 //! `configured` is a single reward, `program` runs its processes, and `input` is what they receive.
 //! `total` adds the rewards up, and `retry` computes a missing score again, and `rescore` a recorded step.
-//! `benchmark` replaces the
-//! rewards for the prompts of a benchmark.
+//! `reload` starts edited programs, and `benchmark` replaces the rewards for the prompts of a benchmark.
 
 mod benchmark;
 mod completions;
@@ -17,6 +16,7 @@ mod configured;
 mod groups;
 mod input;
 mod program;
+mod reload;
 mod rescore;
 mod retry;
 mod total;

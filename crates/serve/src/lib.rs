@@ -69,7 +69,7 @@ pub use translation::ChatApi;
 pub use warnings::warn_once;
 
 /// How a conversation becomes a prompt, and the defaults for requests.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ChatFormat {
     pub text: TextModel,
     /// The default sampling parameters. Unlike a request's stop strings, the default stop strings

@@ -20,9 +20,10 @@ const FILES: [&str; 7] = [
 ];
 
 /// The status messages, which are also serialized as JSON.
-const REPORTED: [&str; 23] = [
+const REPORTED: [&str; 24] = [
     "RunStatus",
     "RunEnd",
+    "RunChange",
     "StatusEvent",
     "WorkerStatus",
     "LearnerStatus",

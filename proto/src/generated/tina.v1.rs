@@ -1045,6 +1045,10 @@ pub struct BeginStep {
     /// The probe on which that step measured `learner.max_policy_change`. Earlier releases recorded none.
     #[prost(uint32, repeated, tag = "5")]
     pub replay_probe_tokens: ::prost::alloc::vec::Vec<u32>,
+    /// Set for a new step once Control.Update has changed the run: the step's config, as TOML. The learner
+    /// takes the learning rates, their schedule, the last step and the evaluation interval from it.
+    #[prost(string, tag = "6")]
+    pub updated_config: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TrainingGroup {
@@ -2892,6 +2896,19 @@ pub struct RunStatus {
     #[prost(message, repeated, tag = "53")]
     #[serde(skip)]
     pub completions: ::prost::alloc::vec::Vec<StatusCompletion>,
+    /// The steps after which an update, a reload or a resume has changed the run, oldest first.
+    #[prost(message, repeated, tag = "65")]
+    pub changes: ::prost::alloc::vec::Vec<RunChange>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunChange {
+    /// The last step before the change.
+    #[prost(uint64, tag = "1")]
+    pub step: u64,
+    /// Texts such as "learner.lr: was 0.001, is 0.0001" or "reward.py (reward.0.path): changed".
+    #[prost(string, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Something that has happened to a running job, such as a worker that joined or was lost.
 #[derive(serde::Serialize)]
@@ -3617,6 +3634,13 @@ pub struct DrainRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ControlRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateRequest {
+    /// Each has the form KEY=VALUE, as with --set. KEY is learner.lr, sft.lr, run.steps, eval.every,
+    /// run.max_hours or cost.budget_usd. If one is refused, none applies.
+    #[prost(string, repeated, tag = "1")]
+    pub sets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ControlReply {
     #[prost(string, tag = "1")]
@@ -4401,6 +4425,45 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("tina.v1.Control", "Drain"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Changes settings for all steps that the learner doesn't have yet. It returns once they are on disk.
+        pub async fn update(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateRequest>,
+        ) -> std::result::Result<tonic::Response<super::ControlReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tina.v1.Control/Update");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tina.v1.Control", "Update"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Switches to the edited files of the run's reward programs, at a step's boundary. It returns once
+        /// they are loaded, which may take minutes. If they fail to load, the run keeps its code.
+        pub async fn reload(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ControlRequest>,
+        ) -> std::result::Result<tonic::Response<super::ControlReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tina.v1.Control/Reload");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tina.v1.Control", "Reload"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4453,6 +4516,17 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::DrainRequest>,
         ) -> std::result::Result<tonic::Response<Self::DrainStream>, tonic::Status>;
+        /// Changes settings for all steps that the learner doesn't have yet. It returns once they are on disk.
+        async fn update(
+            &self,
+            request: tonic::Request<super::UpdateRequest>,
+        ) -> std::result::Result<tonic::Response<super::ControlReply>, tonic::Status>;
+        /// Switches to the edited files of the run's reward programs, at a step's boundary. It returns once
+        /// they are loaded, which may take minutes. If they fail to load, the run keeps its code.
+        async fn reload(
+            &self,
+            request: tonic::Request<super::ControlRequest>,
+        ) -> std::result::Result<tonic::Response<super::ControlReply>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -4747,6 +4821,92 @@ pub mod control_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tina.v1.Control/Update" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::UpdateRequest>
+                    for UpdateSvc<T> {
+                        type Response = super::ControlReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::update(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tina.v1.Control/Reload" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReloadSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::ControlRequest>
+                    for ReloadSvc<T> {
+                        type Response = super::ControlReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ControlRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::reload(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReloadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -106,6 +106,8 @@ impl EventLoop {
     ) -> Result<RunSummary, CoordinatorError> {
         // The shutdown may wait for checkpoints and uploads, during which a judge would still be paid.
         self.cancel_rounds_from(RoundId::eval(0));
+        // An operator who is waiting for a reload learns now that it won't happen.
+        self.changes.reload = None;
 
         self.reporter.report_end(reason.clone(), &self.scheduler);
         if self.is_interrupted {
@@ -115,6 +117,9 @@ impl EventLoop {
 
         let counters = self.reporter.counters(&self.scheduler);
         self.shared.journal.write(JournalWrite::Counters(counters));
+        if let Some(saving) = self.changes.saving.take() {
+            let _ = saving.await; // It reports its failure to `results`.
+        }
         let flushed = self.shared.journal.flush().await;
         self.policies.close().await;
         if let Some(error) = first_failure(results)

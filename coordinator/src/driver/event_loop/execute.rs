@@ -189,9 +189,7 @@ impl EventLoop {
         if !finished.is_empty() {
             self.write(JournalWrite::Rewards(finished));
         }
-        for warning in self.program_watch.take_warnings() {
-            self.reporter.warn(warning);
-        }
+        self.watch_programs(step);
         self.tell_caller(event);
         self.save_run();
         self.consult_stop_policy(StopPolicy::after_step);
@@ -288,7 +286,8 @@ impl EventLoop {
             .apply(&self.config, step, &mut record, &groups);
         self.add_prompts_to_provenance(step);
 
-        let (begin, messages) = batch::messages(record, &groups, version);
+        let (mut begin, messages) = batch::messages(record, &groups, version);
+        begin.updated_config = self.updated_config_of(step);
         self.send_step(stream, step, begin, messages);
         self.in_training = (step, groups);
     }

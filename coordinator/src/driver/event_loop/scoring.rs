@@ -11,6 +11,7 @@ use futures::future::OptionFuture;
 use tina_base::{Purpose, RoundId};
 use tina_config::ENVIRONMENT_REWARD;
 use tina_results::Completion;
+use tina_reward::RequestScope;
 use tina_run::journal::{JournalError, JournalReader, PromptRow};
 use tina_scheduler::Event;
 use tina_scoring::{
@@ -86,16 +87,7 @@ impl EventLoop {
     /// Loads the Python rewards, and recalls which rewards have worked before a resume.
     async fn load_rewards(&mut self) -> Result<(), LoadError> {
         self.scorer.load_functions().await?;
-        if self.scorer.scores_whole_steps() {
-            self.scheduler.score_whole_rounds();
-        }
-        let policies = if self.config.has_environment() {
-            vec![RetryPolicy::Episodes]
-        } else {
-            self.scorer.retry_policies()
-        };
-        let max_outage = Duration::from_secs_f64(self.config.run.max_reward_outage_s);
-        self.failures = FailureTracker::new(policies, max_outage);
+        self.follow_scorer();
 
         let is_retried = |policy: &RetryPolicy| *policy != RetryPolicy::Never;
         if self.failures.policies().iter().any(is_retried) {
@@ -117,6 +109,29 @@ impl EventLoop {
             }
         }
         Ok(())
+    }
+
+    /// Adapts to what the loaded rewards need. A function may take one completion, or a whole step.
+    pub(super) fn follow_scorer(&mut self) {
+        if self.config.scores_whole_steps() || self.scorer.scores_whole_steps() {
+            self.scheduler.set_scoring_scope(RequestScope::Step);
+        } else {
+            self.scheduler.set_scoring_scope(RequestScope::Completion);
+        }
+
+        let policies = if self.config.has_environment() {
+            vec![RetryPolicy::Episodes]
+        } else {
+            self.scorer.retry_policies()
+        };
+        let max_outage = Duration::from_secs_f64(self.config.run.max_reward_outage_s);
+        let mut failures = FailureTracker::new(policies, max_outage);
+        for reward in 0..failures.policies().len() {
+            if self.failures.is_working(reward) {
+                failures.mark_working(reward);
+            }
+        }
+        self.failures = failures;
     }
 
     fn recall_scores(&mut self, stored: StoredRound) {

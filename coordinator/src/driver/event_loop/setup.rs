@@ -11,7 +11,7 @@ use tina_remote_store::SnapshotWriter;
 use tina_run::{
     folder::RunFolder,
     improvement::current_improvement,
-    journal::{JournalWrite, ResumeState},
+    journal::{JournalReader, JournalWrite, ResumeState},
     settings_history::SettingsHistory,
 };
 use tina_run_store::{StoreUploader, UploadTask};
@@ -26,7 +26,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{EventLoop, LocalProcesses, TaskResult, scaling::OpenOrders};
+use super::{EventLoop, LocalProcesses, TaskResult, scaling::OpenOrders, update::LiveChanges};
 use crate::{
     CoordinatorError, RunEvent,
     driver::{
@@ -58,6 +58,7 @@ struct ModeParts {
 #[derive(Default)]
 struct TrainingParts {
     settings: SettingsHistory,
+    changes: LiveChanges,
     sft_schedule: SftSchedule,
     caller: Option<Caller>,
     advantage_function: Option<AdvantageFunction>,
@@ -131,6 +132,11 @@ impl ModeParts {
                 exploration,
                 scoring_inputs,
                 settings: training.history.settings,
+                changes: LiveChanges {
+                    stop_after: training.stop_after,
+                    forks: journal.read(JournalReader::forks).await?,
+                    ..LiveChanges::default()
+                },
                 sft_schedule: training.sft_schedule,
                 caller: training.caller,
                 initial_model_digest: initial_adapter.and_then(|one| one.model_digest.clone()),
@@ -201,6 +207,7 @@ impl EventLoop {
             scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
             stop_policy: StopPolicy::new(config.clone(), &resumed.without_signal),
             settings: training.settings,
+            changes: training.changes,
             pending: VecDeque::new(),
             roles: parts.roles,
             processes: channels.processes,
@@ -217,7 +224,7 @@ impl EventLoop {
             advantage_function: training.advantage_function,
             exploration: training.exploration,
             scoring_inputs: training.scoring_inputs,
-            program_watch: ProgramWatch::new(&config),
+            program_watch: ProgramWatch::new(&parts.programs),
             failures: FailureTracker::default(),
             controls: Controls::default(),
             in_training: (0, Vec::new()),
@@ -252,6 +259,7 @@ impl EventLoop {
         event_loop.write(JournalWrite::ProgramDigests(parts.programs.to_json()));
         event_loop.warn_all(training.input_warnings);
         event_loop.warn_all(suite_warnings);
+        event_loop.list_changes();
         event_loop.listen_to_caller();
         event_loop.start_caller_episodes();
         Ok(event_loop)

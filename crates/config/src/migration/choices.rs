@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tina_config_schema::toml::Table;
 
-use crate::{Choices, RunConfig, SettingOrigin, Settings, documented_key, retain_keys};
+use crate::{
+    Choices, RunConfig, SettingOrigin, Settings, documented_key, live::LiveValues, retain_keys,
+};
 
 /// Earlier releases stored these even if nobody set them. Users aren't told to repeat a value that
 /// would be derived again.
@@ -56,6 +58,7 @@ impl Choices {
         let given = config.to_toml();
         Self {
             given,
+            live: LiveValues::default(),
             origins,
             // Those releases made no difference between a stored value and an edited one.
             takes_config_as_written: true,

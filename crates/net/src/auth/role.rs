@@ -68,7 +68,7 @@ pub fn allowed_roles(path: &str) -> Roles {
         ("tina.v1.Adapters", "Publish") => LEARNER,
         ("tina.v1.Status", "GetStatus" | "WatchStatus") => READERS,
         ("tina.v1.Control", "Pause" | "Resume" | "Stop") => OPERATOR,
-        ("tina.v1.Control", "Scale" | "Drain") => OPERATOR,
+        ("tina.v1.Control", "Scale" | "Drain" | "Update" | "Reload") => OPERATOR,
         // `/v1/feedback` and `/v1/improve` change the served model, so read-only callers may not
         // use them.
         ("v1", "feedback" | "improve") => OPERATOR,
@@ -170,9 +170,10 @@ mod tests {
     }
 
     #[test]
-    fn only_operators_may_scale_and_drain() {
-        for path in ["/tina.v1.Control/Scale", "/tina.v1.Control/Drain"] {
-            assert_eq!(allowed_roles(path), Roles::new(&[Role::Operator]));
+    fn only_operators_may_change_a_running_job() {
+        for method in ["Scale", "Drain", "Update", "Reload"] {
+            let path = format!("/tina.v1.Control/{method}");
+            assert_eq!(allowed_roles(&path), Roles::new(&[Role::Operator]));
         }
     }
 

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use tina_config::{
     ChangeRule, Choices, FILE_KEYS, RunConfig, SettingChange, change_rule, documented_key,
-    migrate_stored, retain_keys, stored_key, value_at,
+    live_keys, migrate_stored, retain_keys, stored_key, value_at,
 };
 
 /// This entry lists the keys that were unset. A key that has no value and isn't listed is unknown to
@@ -60,6 +60,35 @@ pub fn from_resumed(
     {
         sft.insert("steps".to_owned(), steps.clone());
     }
+    table.to_string()
+}
+
+/// Returns `stored` with the values that the fingerprint `updated` has for the live keys. The other keys
+/// stay as they are, because an earlier release may not have known all of them.
+pub(super) fn with_live_keys(stored: &str, updated: &str) -> String {
+    let (Ok(mut table), Ok(updated)) = (stored.parse::<Table>(), updated.parse::<Table>()) else {
+        return stored.to_owned();
+    };
+    let mut unset = take_unset(&mut table);
+
+    for key in live_keys().iter().filter(|key| !is_free(key)) {
+        let key = stored_key(key);
+        let Some((section, name)) = key.split_once('.') else {
+            continue;
+        };
+        let Some(Value::Table(section)) = table.get_mut(section) else {
+            continue;
+        };
+        unset.retain(|other| *other != key);
+        if let Some(value) = value_at(&updated, &key) {
+            section.insert(name.to_owned(), value.clone());
+        } else {
+            section.remove(name);
+            unset.push(key);
+        }
+    }
+
+    table.insert(UNSET.to_owned(), unset.into());
     table.to_string()
 }
 

@@ -130,6 +130,12 @@ pub enum JournalWrite {
     },
     /// Records the config of each step, as JSON. See [`crate::settings_history`].
     SettingsHistory(String),
+    /// Records that history after `tina control update`. In the same transaction, the journal's
+    /// fingerprint takes the live keys from this one.
+    UpdatedSettings {
+        history: String,
+        fingerprint: String,
+    },
     /// Marks all evaluations as not comparable with later ones, and records the steps that have been the
     /// best one before any such change.
     SupersedeEvaluations(Vec<u64>),

@@ -7,7 +7,10 @@ use tina_base::{Purpose, RoundId, Version};
 use tina_proto::v1;
 use tina_results::Completion;
 
-use super::{Counters, JournalWrite, PromptRow, checksums, rewards_json, spans, updates};
+use super::{
+    Counters, JournalWrite, PromptRow, checksums, fingerprint::with_live_keys, rewards_json, spans,
+    updates,
+};
 
 type Result<T> = rusqlite::Result<T>;
 
@@ -24,6 +27,15 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
             set_meta(db, "held_out", held_out)
         }
         JournalWrite::SettingsHistory(json) => set_meta(db, "settings_history", json),
+        JournalWrite::UpdatedSettings {
+            history,
+            fingerprint,
+        } => {
+            let find = "SELECT value FROM meta WHERE key = 'config'";
+            let stored: String = db.query_row(find, [], |row| row.get(0))?;
+            set_meta(db, "config", &with_live_keys(&stored, fingerprint))?;
+            set_meta(db, "settings_history", history)
+        }
         JournalWrite::SupersedeEvaluations(best) => {
             set_meta(db, "former_best", &json!(best).to_string())?;
             supersede_evaluations(db)

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use tina_base::{Purpose, RoundId, SampleId};
 use tina_results::{Completion, RoundProgress};
+use tina_reward::RequestScope;
 
 use super::{round::RoundShape, sample::SampleState};
 use crate::{Scheduler, address::StreamId, types::Command};
@@ -143,10 +144,10 @@ impl Scheduler {
         }
     }
 
-    /// Turns on `SchedulerPlan::scores_whole_rounds`, for a reward whose need for that shows only
-    /// once it is loaded. This must precede the first event.
-    pub fn score_whole_rounds(&mut self) {
-        self.plan.scores_whole_rounds = true;
+    /// Sets `SchedulerPlan::scores_whole_rounds`, because a reward's need for that shows only once it
+    /// is loaded. No round may be open.
+    pub fn set_scoring_scope(&mut self, scope: RequestScope) {
+        self.plan.scores_whole_rounds = scope == RequestScope::Step;
     }
 
     /// Whether a completion or episode still needs its score. One from before a rollback doesn't.

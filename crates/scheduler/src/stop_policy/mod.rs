@@ -118,6 +118,29 @@ impl StopPolicy {
         Some(self.end_after(run, run.counts.done, EndReason::Solved, Some(note)))
     }
 
+    pub fn set_config(&mut self, config: Arc<RunConfig>) {
+        self.config = config;
+    }
+
+    /// With other rewards or another learning rate, the count starts again.
+    pub fn forget_steps_without_signal(&mut self) {
+        self.steps_without_signal = 0;
+    }
+
+    /// Whether the run is ending for a reason that neither more steps nor a higher limit would remove.
+    pub fn has_nothing_to_learn(&self) -> bool {
+        matches!(
+            self.early_end,
+            Some(EndReason::Patience | EndReason::Solved)
+        )
+    }
+
+    /// The scheduler has taken back any early end, so this decides again what fits into the limit.
+    pub fn after_rescheduling(&mut self, run: &RunProgress<'_>) -> Option<StopDecision> {
+        self.early_end = None;
+        self.check_budget(run)
+    }
+
     /// This must be called once for each new step, whose record is the last of `run.steps`. The
     /// decisions are applied in order.
     pub fn after_step(&mut self, run: &RunProgress<'_>) -> Vec<StopDecision> {
@@ -208,7 +231,7 @@ impl StopPolicy {
         if self.early_end.is_none() {
             warning = Some(StopMessage::Warning(format!(
                 "{} is nearly reached, so the run begins no further step; to continue, \
-                 raise the limit and use `--resume`",
+                 raise the limit with `tina control update`, or later with `--resume`",
                 budget.limit
             )));
         }

@@ -1,42 +1,85 @@
 //! Notices when the files of a resumed run's reward programs or environment have changed. The run
 //! continues, because fixing a program is a common reason to resume.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
 
 use tina_base::digest::{hex, sha256};
-use tina_config::RunConfig;
+use tina_config::{RunConfig, is_script};
 
 /// Larger files aren't compared. They are models or databases, and reading them would delay every
 /// start.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The SHA-256 of each file that a program's command names. The key is the file's name and the
-/// command's config key, so it stays the same when the run moves to another machine.
+/// The SHA-256 of each file that a program's command names.
 #[derive(Clone, Debug, Default)]
-pub struct ProgramDigests(BTreeMap<String, String>);
+pub struct ProgramDigests {
+    /// The key is the file's name and the command's config key, so it stays the same when the run
+    /// moves to another machine.
+    by_file: BTreeMap<String, String>,
+    /// A command may also name a file that the program itself writes, such as its log. This has only
+    /// the scripts and executables, and isn't stored.
+    pub(super) code: Vec<HashedFile>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct HashedFile {
+    /// The config key that names the file.
+    pub(super) key: String,
+    pub(super) path: PathBuf,
+    pub(super) digest: String,
+    pub(super) modified: Option<SystemTime>,
+}
 
 impl ProgramDigests {
+    /// This function blocks.
     pub fn compute(config: &RunConfig) -> Self {
-        let files = config.program_files().into_iter();
-        let digests =
-            files.filter_map(|(key, path)| Some((entry_name(&key, &path), digest(&path)?)));
-        Self(digests.collect())
+        let mut all = Self::default();
+        for (key, path) in config.program_files() {
+            // The time is read first, so an edit during the hashing makes it outdated.
+            let modified = modified(&path);
+            let Some(digest) = digest(&path) else {
+                continue;
+            };
+            all.by_file.insert(entry_name(&key, &path), digest.clone());
+            if is_code(&path) {
+                all.code.push(HashedFile {
+                    key,
+                    path,
+                    digest,
+                    modified,
+                });
+            }
+        }
+        all
     }
 
     /// Parses the result of [`Self::to_json`]. Runs of earlier releases have an empty text.
     pub fn from_json(text: &str) -> Self {
-        Self(serde_json::from_str(text).unwrap_or_default())
+        Self {
+            by_file: serde_json::from_str(text).unwrap_or_default(),
+            code: Vec::new(),
+        }
     }
 
     pub fn to_json(&self) -> String {
-        serde_json::json!(self.0).to_string()
+        serde_json::json!(self.by_file).to_string()
+    }
+
+    pub fn by_file(&self) -> &BTreeMap<String, String> {
+        &self.by_file
     }
 
     /// Names the files that differ from the `earlier` ones.
     pub fn changed_since(&self, earlier: &Self) -> impl Iterator<Item = &String> {
-        let files = self.0.iter();
+        let files = self.by_file.iter();
         files
-            .filter(|(file, digest)| earlier.0.get(*file).is_some_and(|was| was != *digest))
+            .filter(|(file, digest)| earlier.by_file.get(*file).is_some_and(|was| was != *digest))
             .map(|(file, _)| file)
     }
 
@@ -63,7 +106,7 @@ impl ProgramDigests {
     }
 }
 
-fn entry_name(key: &str, path: &Path) -> String {
+pub(super) fn entry_name(key: &str, path: &Path) -> String {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     format!("{name} ({key})")
 }
@@ -73,4 +116,13 @@ pub(super) fn digest(path: &Path) -> Option<String> {
         return None;
     }
     Some(hex(&sha256(&fs::read(path).ok()?)))
+}
+
+pub(super) fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|file| file.modified()).ok()
+}
+
+fn is_code(path: &Path) -> bool {
+    let is_executable = |file: fs::Metadata| file.permissions().mode() & 0o111 != 0;
+    is_script(path) || fs::metadata(path).is_ok_and(is_executable)
 }

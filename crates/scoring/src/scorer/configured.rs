@@ -19,8 +19,8 @@ use crate::{
 /// The source of a reward that is computed outside this process.
 pub(super) enum ExternalScorer {
     Program(RewardProgram),
-    Judge(Box<JudgeClient>),
-    Code(Box<CodeScorer>),
+    Judge(Arc<JudgeClient>),
+    Code(Arc<CodeScorer>),
 }
 
 pub(super) struct ConfiguredReward {
@@ -38,11 +38,11 @@ impl ConfiguredReward {
         let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
         let external = match &reward.kind {
             _ if let Some(code) = CodeScorer::for_reward(reward) => {
-                Some(ExternalScorer::Code(Box::new(code)))
+                Some(ExternalScorer::Code(Arc::new(code)))
             }
             RewardKind::LlmJudge(judge) => {
                 let client = JudgeClient::new(&reward.name, judge);
-                Some(ExternalScorer::Judge(Box::new(client)))
+                Some(ExternalScorer::Judge(Arc::new(client)))
             }
             _ => RewardProgram::start(config, reward, log).map(ExternalScorer::Program),
         };
@@ -51,6 +51,23 @@ impl ConfiguredReward {
             reward: reward.clone(),
             scope: RewardScope::new(config, reward),
             external,
+        }
+    }
+
+    /// Starts the reward's program again, if it has one. A judge or a sandbox is shared.
+    pub(super) fn restart(&self, config: &RunConfig, index: usize, logs: &Path) -> Self {
+        let external = match &self.external {
+            Some(ExternalScorer::Judge(judge)) => ExternalScorer::Judge(judge.clone()),
+            Some(ExternalScorer::Code(code)) => ExternalScorer::Code(code.clone()),
+            Some(ExternalScorer::Program(_)) | None => {
+                return Self::start(config, index, Some(logs));
+            }
+        };
+        Self {
+            name: self.name.clone(),
+            reward: self.reward.clone(),
+            scope: RewardScope::new(config, &self.reward),
+            external: Some(external),
         }
     }
 

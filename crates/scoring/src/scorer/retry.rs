@@ -85,6 +85,10 @@ impl Controls {
         }
     }
 
+    pub(super) fn completions(&self, reward: usize) -> Option<&[PromptedCompletion]> {
+        Some(&self.0.get(&reward)?.completions)
+    }
+
     /// Lets any new score replace the present controls. A reward may have been edited since they
     /// were scored.
     pub fn mark_outdated(&mut self) {

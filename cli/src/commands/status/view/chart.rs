@@ -174,7 +174,8 @@ fn cell(fraction: f64, cells: u16) -> u16 {
 
 fn changes(status: &RunStatus) -> impl Iterator<Item = u64> {
     let marked = status.curve.iter().filter(|point| point.precedes_change);
-    marked.map(|point| point.step)
+    let listed = status.changes.iter().map(|change| change.step);
+    marked.map(|point| point.step).chain(listed)
 }
 
 fn draw_changes(status: &RunStatus, scale: Scale, plot: Rect, buffer: &mut Buffer) {

@@ -1,0 +1,328 @@
+//! Executes `tina control reload`, with the result of a stop and a resume.
+//!
+//! 1. New processes load the edited programs and are tried, while the old ones go on scoring.
+//! 2. If that works, the scheduler drops the open rounds, and the learner finishes its step.
+//! 3. The programs are exchanged, and the journal forgets what the old ones have scored since that step.
+//! 4. Once the old programs' last results have arrived and were ignored, the rounds open again.
+
+use std::{error::Error, path::Path, sync::Arc};
+
+use futures::future::OptionFuture;
+use tina_base::{RoundId, Version, threads};
+use tina_config::{ENVIRONMENT_REWARD, RunConfig};
+use tina_data::Prompt;
+use tina_environment::Environment;
+use tina_exploration::Exploration;
+use tina_proto::v1;
+use tina_results::Completion;
+use tina_run::{
+    StopCause,
+    adapters::AdapterChange,
+    folder::{LOGS, RunFolder},
+    journal::{JournalReader, JournalWrite},
+};
+use tina_scheduler::{Event, StopPolicy};
+use tina_scoring::{
+    ProgramDigests, ProgramWatch, PromptedCompletion, Scorer, advantage::AdvantageFunction,
+};
+
+use super::{EventLoop, TaskResult};
+use crate::services::{ChangeRefusal, ChangeReply};
+
+type LoadError = Box<dyn Error + Send + Sync>;
+
+/// How far a reload has come.
+pub(super) enum Reload {
+    Loading(StopCause, ChangeReply),
+    AwaitingStep(Box<LoadedPrograms>),
+    AwaitingOldResults,
+}
+
+/// The edited programs, which are running and have responded.
+pub(in crate::driver) struct LoadedPrograms {
+    digests: ProgramDigests,
+    scorer: Scorer,
+    advantage_function: Option<AdvantageFunction>,
+    environment: Option<Environment>,
+    former_best_steps: Vec<u64>,
+}
+
+impl std::fmt::Debug for LoadedPrograms {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.digests.fmt(out)
+    }
+}
+
+/// A message from one of a reload's background tasks.
+#[derive(Debug)]
+pub(in crate::driver) enum ReloadProgress {
+    Loaded(Result<Box<LoadedPrograms>, LoadError>),
+    /// All tasks of the old programs have ended.
+    Switched(Exploration),
+}
+
+impl EventLoop {
+    pub(super) fn start_reload(&mut self, operator: StopCause, reply: ChangeReply) {
+        if let Err(refusal) = self.check_reloadable() {
+            let _ = reply.send(Err(refusal));
+            return;
+        }
+        self.reporter
+            .announce(format!("reload ordered by {operator}"));
+        self.changes.reload = Some(Reload::Loading(operator, reply));
+
+        let loading = self.load_programs();
+        let results = self.results.clone();
+        threads::spawn(async move {
+            // A run that ends mustn't leave the new processes behind.
+            tokio::select! {
+                biased;
+                () = results.closed() => {}
+                loaded = loading => drop(results.send(TaskResult::Reload(ReloadProgress::Loaded(loaded)))),
+            }
+        });
+    }
+
+    fn check_reloadable(&self) -> Result<(), ChangeRefusal> {
+        if self.caller.is_some() {
+            return Err(ChangeRefusal::RewardsOfScript);
+        }
+        if !self.config.has_programs() {
+            return Err(ChangeRefusal::NoPrograms);
+        }
+        if self.changes.reload.is_some() {
+            return Err(ChangeRefusal::Reloading);
+        }
+        Ok(())
+    }
+
+    fn load_programs(
+        &self,
+    ) -> impl Future<Output = Result<Box<LoadedPrograms>, LoadError>> + use<> {
+        let config = self.config.clone();
+        let scorer = self.scorer.clone();
+        let tokenizer = self.tokenizer.clone();
+        let controls = self.controls.clone();
+        let journal = self.shared.journal.clone();
+        let run_dir = Path::new(&self.shared.spec.run_dir);
+        let logs = run_dir.join(LOGS);
+        let advantage_log = Some(RunFolder::log_in(run_dir, "advantage"));
+
+        let prompt = self.prompts.dataset().train().next();
+        let round = RoundId::train(self.scheduler.steps_done() + 1);
+        let example = prompt.clone().and_then(|prompt| example(round, prompt));
+        let environment = self.episodes.as_ref().zip(prompt).map(|(episodes, task)| {
+            let params = self.prompts.params(round, Some(&task));
+            let log = RunFolder::log_in(run_dir, ENVIRONMENT_REWARD);
+            episodes.reload_environment(round, &task, params, log)
+        });
+
+        async move {
+            // If a file is edited after this, the watch reports it.
+            let digests = hash_programs(config.clone()).await?;
+            let reloading = scorer.reload(&config, &logs, tokenizer, &controls, example);
+            Ok(Box::new(LoadedPrograms {
+                digests,
+                scorer: reloading.await?,
+                advantage_function: AdvantageFunction::load(&config, advantage_log).await?,
+                environment: OptionFuture::from(environment.flatten())
+                    .await
+                    .transpose()?,
+                former_best_steps: journal.read(JournalReader::former_best_steps).await?,
+            }))
+        }
+    }
+
+    pub(super) fn continue_reload(&mut self, progress: ReloadProgress) {
+        match (progress, self.changes.reload.take()) {
+            (ReloadProgress::Loaded(loaded), Some(Reload::Loading(operator, reply))) => {
+                let answer = self.hold_for(loaded, operator);
+                self.reporter.report_now(&self.scheduler);
+                let _ = reply.send(answer);
+            }
+            (ReloadProgress::Switched(exploration), _) => {
+                self.exploration = exploration;
+                self.scheduler.release();
+                self.handle(Event::Tick);
+            }
+            (ReloadProgress::Loaded(_), _) => {}
+        }
+    }
+
+    /// Returns the answer for the operator. From here on, a resume would use the new code too.
+    fn hold_for(
+        &mut self,
+        loaded: Result<Box<LoadedPrograms>, LoadError>,
+        operator: StopCause,
+    ) -> Result<String, ChangeRefusal> {
+        let programs = loaded.map_err(|error| {
+            // The other lines are the end of a log.
+            let text = error.to_string();
+            let reason = text.lines().next().unwrap_or_default();
+            self.reporter.warn(format!(
+                "the reload that {operator} ordered has failed, and the run keeps its code: {reason}"
+            ));
+            ChangeRefusal::NotLoaded(error)
+        })?;
+        self.check_changeable()?;
+
+        let message = self.describe_reload(&programs, self.scheduler.step_counts().committed);
+        self.changes.reload = Some(Reload::AwaitingStep(programs));
+        self.scheduler.hold();
+        self.handle(Event::Tick);
+        self.switch_programs_if_due();
+        Ok(message)
+    }
+
+    fn describe_reload(&self, programs: &LoadedPrograms, step: u64) -> String {
+        let changed = programs
+            .digests
+            .changed_since(&self.scoring_inputs.programs);
+        let files: Vec<&str> = changed.map(String::as_str).collect();
+        if files.is_empty() {
+            return format!(
+                "reloaded after step {step}. No file that the config names has changed, so earlier \
+                 evaluations still count"
+            );
+        }
+        format!("reloaded after step {step}: {}", files.join(", "))
+    }
+
+    pub(super) fn switch_programs_if_due(&mut self) {
+        let is_due = |reload: &mut Reload| {
+            matches!(reload, Reload::AwaitingStep(_)) && self.scheduler.is_at_rest()
+        };
+        let Some(Reload::AwaitingStep(programs)) = self.changes.reload.take_if(is_due) else {
+            return;
+        };
+        self.changes.reload = Some(Reload::AwaitingOldResults);
+
+        let step = self.scheduler.steps_done();
+        // The step that has just ended is shown before the reload.
+        self.reporter.report_now(&self.scheduler);
+        self.reporter
+            .announce(self.describe_reload(&programs, step));
+        self.record_reload(&programs, step);
+        self.use_programs(*programs);
+        self.list_changes();
+        self.reporter.report_now(&self.scheduler);
+        self.save_run();
+
+        let old_tasks = self.tasks.cancel_all();
+        let journal = self.shared.journal.clone();
+        let settings = self.settings.clone();
+        let inputs = self.scoring_inputs.clone();
+        let results = self.results.clone();
+        threads::spawn(async move {
+            old_tasks.await;
+            let restored = tina_exploration::restore(&journal, &settings, &inputs).await;
+            let _ = results.send(match restored {
+                Ok(exploration) => TaskResult::Reload(ReloadProgress::Switched(exploration)),
+                Err(error) => TaskResult::Failed(error.into()),
+            });
+        });
+    }
+
+    /// Makes the writes of a resume. The digests come last, so that a crash doesn't hide the change.
+    fn record_reload(&mut self, programs: &LoadedPrograms, step: u64) {
+        let (digests, earlier) = (&programs.digests, &self.scoring_inputs.programs);
+        let is_edited = digests.changed_since(earlier).next().is_some();
+        if digests.has_other_eval_program(earlier, &self.config) {
+            self.supersede_evaluations(programs.former_best_steps.clone());
+        }
+        if !self.reporter.is_evaluated(step) {
+            self.write(JournalWrite::ForgetEvaluationSamples(step));
+        }
+        self.write(JournalWrite::DiscardOpenSteps(step));
+        self.prompts.roll_back(step);
+
+        if is_edited {
+            self.mark_change_after(step);
+            // What the old rewards have decided, such as that the task is solved, no longer holds.
+            self.reschedule();
+            self.consult_stop_policy(StopPolicy::at_start);
+        }
+
+        let mut stage = self.stage_after(step);
+        stage.digests.programs = digests.by_file().clone();
+        stage.is_reloaded = true;
+        self.settings.continue_with(stage);
+        self.write(self.settings.journal_write());
+        self.write(JournalWrite::ProgramDigests(digests.to_json()));
+    }
+
+    fn supersede_evaluations(&mut self, mut best_steps: Vec<u64>) {
+        if !self.reporter.has_evaluations() {
+            return;
+        }
+        best_steps.extend(self.reporter.best_step());
+        self.write(JournalWrite::SupersedeEvaluations(best_steps));
+        self.policies.change(AdapterChange::RetireBest);
+        self.scheduler.supersede_evaluations();
+        self.reporter.supersede_evaluations();
+        self.reporter.warn(
+            "evaluations now have another reward, so `best` and eval.patience only compare those from here on"
+                .to_owned(),
+        );
+    }
+
+    /// The old processes end when their last task has.
+    fn use_programs(&mut self, programs: LoadedPrograms) {
+        self.program_watch = ProgramWatch::new(&programs.digests);
+        self.scoring_inputs.programs = programs.digests;
+        self.advantage_function = programs.advantage_function;
+        self.reporter.set_scorer(programs.scorer.clone());
+        self.scorer = programs.scorer;
+        if let (Some(episodes), Some(environment)) = (&mut self.episodes, programs.environment) {
+            episodes.set_environment(environment);
+        }
+
+        self.follow_scorer();
+        self.controls.mark_outdated();
+    }
+
+    /// Looks for edited programs in the background.
+    pub(super) fn watch_programs(&mut self, step: u64) {
+        let watch = self.program_watch.clone();
+        let results = self.results.clone();
+        self.tasks.spawn(RoundId::train(step), async move {
+            for warning in watch.take_warnings().await {
+                let _ = results.send(TaskResult::ProgramEdited(warning));
+            }
+        });
+    }
+
+    pub(super) fn report_edited_program(&mut self, warning: String) {
+        // The operator has already done what the warning advises.
+        if self.changes.reload.is_none() {
+            self.reporter.warn(warning);
+        }
+    }
+}
+
+async fn hash_programs(config: Arc<RunConfig>) -> Result<ProgramDigests, LoadError> {
+    Ok(threads::run_blocking(move || ProgramDigests::compute(&config)).await?)
+}
+
+/// Returns a completion of one token, for a program that has yet to score a real one.
+fn example(round: RoundId, prompt: Arc<Prompt>) -> Option<PromptedCompletion> {
+    let version = Version {
+        step: 0,
+        digest: [0; 32],
+    };
+    let completion = Completion::new(v1::Completion {
+        group_id: round.group(0).to_wire(),
+        tokens: vec![*prompt.tokens.last()?],
+        logprobs: vec![0.0],
+        finish_reason: v1::FinishReason::Stop.into(),
+        versions: vec![v1::VersionSpan {
+            start: 0,
+            version: Some(version.into()),
+        }],
+        ..v1::Completion::default()
+    });
+    Some(PromptedCompletion {
+        completion: Arc::new(completion.ok()?),
+        prompt: Some(prompt),
+    })
+}
