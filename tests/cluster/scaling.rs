@@ -99,6 +99,7 @@ fn slow_scaling_on_two_gpus_does_not_change_the_adapter() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_missing_device_is_reported_and_takes_no_worker_from_the_run() {
     let bench = Bench::new();
     let mut up = bench.up("r", &ENDLESS);
@@ -108,7 +109,7 @@ fn a_missing_device_is_reported_and_takes_no_worker_from_the_run() {
     fails_with(
         &bench,
         "scale r --device cuda:7",
-        "worker-1 can't sample on cuda:7: device `cuda:7`",
+        "there are only 2 GPUs here",
     );
 
     let status = wait_for_steps(&mut up, 1);
