@@ -1,5 +1,7 @@
 //! `tina control scale` and `drain`.
 
+use std::mem::take;
+
 use tina_base::{Role, device::DeviceName};
 use tina_net::client::{STREAM_OPEN_DEADLINE, control_client, reason};
 use tina_proto::v1::{ControlReply, DrainRequest, ScaleRequest};
@@ -65,8 +67,10 @@ async fn print_replies(
         return Err(format!("the coordinator didn't respond within {seconds} s").into());
     };
     let mut replies = opened.map_err(|status| explain(&status))?.into_inner();
+    // The run may have been found by its address, so the first line says which one has answered.
+    let mut prefix = format!("{run_dir}: ");
     while let Some(reply) = replies.message().await.map_err(|status| explain(&status))? {
-        println!("{run_dir}: {}", plain(&reply.message));
+        println!("{}{}", take(&mut prefix), plain(&reply.message));
     }
     Ok(())
 }

@@ -131,6 +131,13 @@ fn a_worker_is_not_dismissed_while_the_learner_may_be_sending_it_an_adapter() {
     fixture.loads(1, version(0), &PROBE);
     assert!(fixture.has(&ScalingCommand::Dismiss(1)));
     assert_eq!(samples_for(&fixture.commands, 1), 0);
+
+    // One that is frozen would never receive it.
+    fixture.scheduler.plan.silence_timeout = Duration::from_secs(1);
+    fixture.worker_joins(2, 8, "cpu-x");
+    fixture.drain("w2");
+    fixture.wait(2);
+    assert!(fixture.has(&ScalingCommand::Dismiss(2)));
 }
 
 #[test]

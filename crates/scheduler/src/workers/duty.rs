@@ -74,7 +74,8 @@ impl Scheduler {
             .loading_since
             .is_some_and(|since| self.now < since + self.plan.sync_deadline);
         let holds_learners_memory = worker.is_cancelling && self.takes_turns_with_learner(worker);
-        worker.in_flight.is_empty() && !is_loading && !holds_learners_memory
+        let is_busy = (is_loading || holds_learners_memory) && !self.is_unresponsive(worker);
+        worker.in_flight.is_empty() && !is_busy
     }
 
     fn begin_standby(&mut self, stream: StreamId) {
