@@ -3,6 +3,15 @@
 
 use tina_proto::v1::{Phase, RunStatus, WorkerState};
 use tina_run::{EndReason, StopCause};
+use tonic::{Code, Status};
+
+/// Whether the coordinator is too old to have the method that was called. Its access check answers
+/// before gRPC can, because no role may call a method that the check doesn't list.
+pub(crate) fn is_unknown_method(status: &Status) -> bool {
+    let is_unlisted = status.code() == Code::PermissionDenied
+        && status.message().contains("no role may call this method");
+    is_unlisted || status.code() == Code::Unimplemented
+}
 
 pub(crate) fn upgrade_status(mut status: RunStatus) -> RunStatus {
     tina_run::upgrade_records(&mut status);
