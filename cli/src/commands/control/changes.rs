@@ -7,7 +7,10 @@ use tina_net::client::{call, control_client, reason};
 use tina_proto::v1::{ControlReply, ControlRequest, UpdateRequest};
 use tonic::{Code, Response, Status};
 
-use crate::{Failure, cluster::target::Target};
+use crate::{
+    Failure,
+    cluster::{target::Target, upgrade::is_unknown_method},
+};
 
 /// A reward's imports may load a model. Its own `start_timeout_s` usually ends the wait sooner.
 const RELOAD_DEADLINE: Duration = Duration::from_secs(1800);
@@ -51,7 +54,7 @@ fn print_reply(
 fn explain(status: &Status) -> String {
     let reason = reason(status).replace(|c: char| c.is_control() && c != '\n', " ");
     match status.code() {
-        Code::Unimplemented => {
+        _ if is_unknown_method(status) => {
             "the run's coordinator is of an older release, which can't change a running job; stop the \
              run, and resume or fork it"
                 .to_owned()
