@@ -1,7 +1,7 @@
 //! Tells the user what a run's figures mean, and what to change.
 //!
 //! - [`notes`] diagnoses training problems from a run's `history`. The rules are in `signal` (groups with
-//!   zero advantage), `rewards` (a reward that fell, never paid or failed), `mode_collapse`, `entropy_collapse`, `updates` and
+//!   zero advantage), `rewards` (a reward that fell, never paid or failed), `flat_accuracy`, `mode_collapse`, `entropy_collapse`, `updates` and
 //!   `regression` (worse held-out results). `trend` tells a change from noise, and `rescue` suggests forks.
 //! - [`bottleneck`] names the phase that limits the run's speed.
 //! - [`caveats`] states what undermines an evaluation.
@@ -9,6 +9,7 @@
 pub mod bottleneck;
 pub mod caveats;
 mod entropy_collapse;
+mod flat_accuracy;
 mod history;
 mod mode_collapse;
 pub mod notes;

@@ -9,7 +9,10 @@ use tina_proto::v1::{EvalRecord, NoSignal};
 
 pub use crate::advice::rescue::Audience;
 use crate::{
-    advice::{caveats, history::History, mode_collapse, regression, rewards, signal, updates},
+    advice::{
+        caveats, flat_accuracy, history::History, mode_collapse, regression, rewards, signal,
+        updates,
+    },
     unscored::scored_mean,
 };
 
@@ -25,6 +28,7 @@ pub enum Cause {
     RewardFell,
     OtherRewardFell,
     DeadReward,
+    FlatAccuracy,
     ModeCollapse,
     EntropyCollapse,
     Truncated,
@@ -48,6 +52,7 @@ impl Cause {
             Self::RewardFell => "reward_fell",
             Self::OtherRewardFell => "other_reward_fell",
             Self::DeadReward => "dead_reward",
+            Self::FlatAccuracy => "flat_accuracy",
             Self::ModeCollapse => "mode_collapse",
             Self::EntropyCollapse => "entropy_collapse",
             Self::Truncated => "truncated",
@@ -98,7 +103,11 @@ pub fn diagnose(
         let stall = signal::note(history).filter(is_news);
         notes.extend(stall.or_else(|| updates::low_learning_rate(history)));
         let worse = regression::note(history.evals, history.rescue);
-        notes.extend(worse.map(|text| Cause::Regression.note(text)));
+        if let Some(text) = worse {
+            notes.push(Cause::Regression.note(text));
+        } else if dead.is_none() {
+            notes.extend(flat_accuracy::note(history));
+        }
     }
     notes.extend(dead);
     notes.extend(updates::logprob_mismatch(history));

@@ -374,3 +374,74 @@ fn a_stall_is_blamed_on_the_policy_only_if_its_entropy_has_fallen() {
     assert!(note(0.3, 0.9, &[]).contains("easier examples"));
     assert_eq!(note(0.03, 0.4, &[]), "");
 }
+
+/// Returns 16 steps whose reward goes from 0.2 to `last_reward` within four, and whose accuracy goes
+/// from 0.1 to `last_accuracy`.
+fn rising_run(last_reward: f64, last_accuracy: f64) -> Vec<StepRecord> {
+    let mut steps = Vec::new();
+    for step in 1..=16 {
+        let (reward, accuracy) = if step <= 4 {
+            (0.2, 0.1)
+        } else {
+            (last_reward, last_accuracy)
+        };
+        steps.push(StepRecord {
+            step,
+            metrics: sampled([
+                (Metric::RewardMean, reward),
+                (Metric::RewardStd, 0.3),
+                (Metric::RewardMax, 1.0),
+                (Metric::Accuracy, accuracy),
+                (Metric::GroupsAllWrong, 0.5),
+            ]),
+            rewards: vec![RewardRecord::default()],
+            ..Default::default()
+        });
+    }
+    steps
+}
+
+/// `evals` has the step and the accuracy of each evaluation, whose interval reaches `margin` to either side.
+fn flat_accuracy_note(steps: &[StepRecord], evals: &[(u64, f64)], margin: f64) -> Option<String> {
+    let record = |&(step, accuracy): &(u64, f64)| EvalRecord {
+        step,
+        accuracy,
+        accuracy_low: accuracy - margin,
+        accuracy_high: accuracy + margin,
+        ..Default::default()
+    };
+    let evals = Vec::from_iter(evals.iter().map(record));
+    let config = config(&["reward=[{kind='numeric'}, {kind='format'}]"]);
+    let mut notes = diagnose(Audience::Operator, steps, &evals, Some(&config)).into_iter();
+    Some(notes.find(|note| note.cause == Cause::FlatAccuracy)?.text)
+}
+
+#[test]
+fn a_reward_that_rises_without_held_out_accuracy_is_reported() {
+    let rising = rising_run(0.65, 0.37);
+    let text = flat_accuracy_note(&rising, &[(0, 0.37), (16, 0.37)], 0.12).unwrap();
+    let facts =
+        "The reward rose from 0.200 to 0.650, but held-out accuracy went from 37 % to 37 %.";
+    assert!(text.starts_with(facts), "{text}");
+    assert!(text.contains("partial credit"), "{text}");
+    assert!(text.contains("50 % of groups were all wrong"), "{text}");
+
+    let is_silent =
+        |evals: &[(u64, f64)], margin| flat_accuracy_note(&rising, evals, margin).is_none();
+    assert!(is_silent(&[(0, 0.37), (16, 0.5)], 0.12), "it has risen");
+    assert!(is_silent(&[(0, 0.95), (16, 0.95)], 0.04), "it can't rise");
+    assert!(is_silent(&[(0, 0.37), (16, 0.37)], 0.5), "too few examples");
+    assert!(is_silent(&[(0, 0.37), (4, 0.37)], 0.12), "it is too old");
+    assert!(is_silent(&[(0, 0.37)], 0.12), "it hasn't been measured");
+
+    let within_noise = rising_run(0.3, 0.1);
+    let flat = [(0, 0.37), (16, 0.37)];
+    assert_eq!(flat_accuracy_note(&within_noise, &flat, 0.01), None);
+}
+
+#[test]
+fn a_run_without_evaluations_is_judged_by_its_training_accuracy() {
+    let text = flat_accuracy_note(&rising_run(0.65, 0.11), &[], 0.0).unwrap();
+    assert!(text.contains("accuracy went from 10 % to 11 %"), "{text}");
+    assert_eq!(flat_accuracy_note(&rising_run(0.65, 0.37), &[], 0.0), None);
+}

@@ -17,6 +17,8 @@ const MIN_LOSS: f64 = 1.0 / 3.0;
 const MIN_UNPAID_GROUPS: f64 = 40.0;
 /// This is enough for a single comparison whose steps weren't selected.
 const USUAL_STANDARD_ERRORS: f64 = 2.0;
+/// A rise is tested after every step, and with several windows, so it must be clearer.
+const RISE_STANDARD_ERRORS: f64 = 3.0;
 
 #[derive(Clone, Copy)]
 struct Point {
@@ -64,6 +66,16 @@ pub(super) struct Fall {
     pub(super) policy: u64,
     pub(super) before: f64,
     pub(super) now: f64,
+}
+
+pub(super) struct Rise {
+    /// `before` is the mean up to this step, and `now` is the mean from `first_late_step` on.
+    pub(super) last_early_step: u64,
+    pub(super) first_late_step: u64,
+    pub(super) before: f64,
+    pub(super) now: f64,
+    /// The gain as a fraction of the distance from the lowest to the highest reward.
+    pub(super) share_of_range: f64,
 }
 
 /// A reward over the steps in which it scored something.
@@ -168,6 +180,29 @@ impl Curve {
     pub(super) fn has_risen_after(&self, step: u64) -> bool {
         self.shift_after(step)
             .is_some_and(|[before, after]| after > before)
+    }
+
+    /// Finds a rise from the first steps to the later half that noise can't explain.
+    pub(super) fn rise(&self) -> Option<Rise> {
+        let count = self.points.len();
+        let half = count / 2;
+        let now = self.moments(half..count);
+        let is_clear = |window: &usize| {
+            self.standard_errors(now, self.moments(0..*window)) > RISE_STANDARD_ERRORS
+        };
+        let mut windows = WINDOWS.into_iter().filter(|window| *window <= half);
+        let window = windows.find(is_clear)?;
+
+        let before = self.moments(0..window);
+        let highest = self.points.iter().map(|point| point.spread.highest);
+        let range = highest.fold(self.lowest, f64::max) - self.lowest;
+        Some(Rise {
+            last_early_step: self.points[window - 1].step,
+            first_late_step: self.points[half].step,
+            before: self.lowest + before.mean(),
+            now: self.lowest + now.mean(),
+            share_of_range: (now.mean() - before.mean()) / range,
+        })
     }
 
     /// Finds a fall that noise can't explain. The latest steps are compared with the best earlier
