@@ -298,3 +298,14 @@ fn an_outage_that_spares_some_groups_spends_no_step_also_after_a_resume() {
         assert!(bench.final_adapter(per) == bench.final_adapter(&calm));
     }
 }
+
+#[test]
+fn a_short_run_fails_if_its_reward_never_returns_a_score() {
+    let bench = bench();
+    let without_return = "def compute_score(solution_str):\n    len(solution_str)\n";
+    fs::write(bench.path("service.py"), without_return).unwrap();
+    let keys = [PYTHON, "run.max_steps_without_signal=20"];
+
+    let ended = up(&bench, "none", &keys).finish();
+    assert_fails_with(&ended, &["returned None", "in every RL step"]);
+}

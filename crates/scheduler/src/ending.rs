@@ -175,6 +175,11 @@ impl Scheduler {
     /// Ends the run at once. The journal keeps the completions of its open steps. Unless `reason` is a
     /// failure, it only counts if it cuts work off that nobody had asked to stop.
     fn halt(&mut self, reason: EndReason) {
+        // If no evaluation follows the last step, its lack of a signal shows only after the run's end.
+        if self.end == Some(EndReason::Finished) && matches!(reason, EndReason::NoSignal(_)) {
+            self.end = Some(reason);
+            return;
+        }
         if self.end.is_some() {
             return;
         }

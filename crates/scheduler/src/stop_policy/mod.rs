@@ -5,6 +5,7 @@
 //! | `eval.patience` | after an evaluation, and at the start | with the newest step |
 //! | a solved task | after a step, and at the start | with the newest step |
 //! | no learning signal | after a step | at once, as a failure |
+//! | no completion was ever scored | after the last step | at once, as a failure |
 //! | a limit of time or cost lies ahead | after a step | with the last step that fits |
 //! | that limit is reached | all the time | at once, after a grace period for work under way |
 //!
@@ -144,7 +145,7 @@ impl StopPolicy {
     /// This must be called once for each new step, whose record is the last of `run.steps`. The
     /// decisions are applied in order.
     pub fn after_step(&mut self, run: &RunProgress<'_>) -> Vec<StopDecision> {
-        let of_signal = self.check_signal(run);
+        let of_signal = self.check_signal(run).or_else(|| self.check_any_score(run));
         let of_budget = self.check_budget(run);
         of_signal.into_iter().chain(of_budget).collect()
     }
@@ -197,6 +198,25 @@ impl StopPolicy {
         Some(StopDecision {
             when: StopTime::Now,
             reason: EndReason::NoSignal(text),
+            message: None,
+        })
+    }
+
+    /// A run that is shorter than `run.max_steps_without_signal` mustn't succeed without any score.
+    fn check_any_score(&self, run: &RunProgress<'_>) -> Option<StopDecision> {
+        let limit = self.config.run.max_steps_without_signal;
+        if limit == 0 || run.counts.done < self.config.run.steps {
+            return None;
+        }
+        let mut sampled = run.steps.iter().filter(|step| step.has_completions());
+        if !sampled.all(|step| step.no_signal == NoSignal::NotJudged) {
+            return None;
+        }
+
+        let (_, cause) = self.no_signal_reason(run)?;
+        Some(StopDecision {
+            when: StopTime::Now,
+            reason: EndReason::NoSignal(format!("{cause}\nThis happened in every RL step.")),
             message: None,
         })
     }

@@ -18,10 +18,15 @@ struct Run {
 
 impl Run {
     fn new() -> Self {
+        Self::with_settings(&[])
+    }
+
+    fn with_settings(sets: &[&str]) -> Self {
+        let sets = Vec::from_iter(sets.iter().map(ToString::to_string));
         let text = "run = {name = 't', steps = 10, max_steps_without_signal = 2}\n\
                     model.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n\
                     eval = {every = 1, patience = 2}\nreward = [{kind = 'numeric'}]";
-        let config = RunConfig::parse(text, "t", Path::new("/"), &[], |_, _| ()).unwrap();
+        let config = RunConfig::parse(text, "t", Path::new("/"), &sets, |_, _| ()).unwrap();
         Self {
             policy: StopPolicy::new(Arc::new(config), &[]),
             steps: Vec::new(),
@@ -61,6 +66,7 @@ impl Run {
         self.steps.push(StepRecord {
             step: self.steps.len() as u64 + 1,
             no_signal,
+            rewards: vec![v1::RewardRecord::default()],
             ..Default::default()
         });
         self.decide(StopPolicy::after_step)
@@ -245,4 +251,20 @@ fn at_its_limit_a_run_ends_at_once_unless_work_is_under_way() {
         assert_eq!(decision.when, StopTime::Now);
         assert_eq!(decision.reason, EndReason::CostLimit);
     }
+}
+
+#[test]
+fn a_short_run_without_any_score_fails() {
+    let last_decisions = |limit: u64, first: NoSignal| {
+        let limit = format!("run.max_steps_without_signal={limit}");
+        let mut run = Run::with_settings(&["run.steps=3", &limit]);
+        assert_eq!(run.step(first), []);
+        assert_eq!(run.step(NoSignal::NotJudged), []);
+        run.step(NoSignal::NotJudged)
+    };
+
+    let decisions = last_decisions(20, NoSignal::NotJudged);
+    assert!(matches!(decisions[0].reason, EndReason::NoSignal(_)));
+    assert_eq!(last_decisions(20, NoSignal::Unspecified), []);
+    assert_eq!(last_decisions(0, NoSignal::NotJudged), []);
 }
