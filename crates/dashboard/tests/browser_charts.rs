@@ -265,3 +265,15 @@ async fn a_change_is_marked_in_the_curves_and_a_report() {
     }
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_comparison_has_a_gap_where_nothing_was_measured() {
+    let folder = parent_and_child().await;
+    let mut browser = browser_at(&format!("{}/#view=compare", served(folder.path()).await));
+    search(&mut browser, "rare");
+    browser.wait(&format!("{TITLES}.includes('rare') && {FIRST_PLOT}"));
+
+    let line = browser.eval(&format!("{FIRST_PLOT}.data[1].slice(8, 11)"));
+    assert_eq!(line, json!([null, 3, null]));
+}

@@ -81,16 +81,15 @@ function overSeeds(tables) {
   for (const [steps, values] of tables) {
     steps.forEach((step, at) => {
       const value = values[at];
-      if (step != null && value != null && Number.isFinite(value)) byStep.set(step, [...(byStep.get(step) ?? []), value]);
+      if (step == null) return;
+      const measured = value != null && Number.isFinite(value) ? [value] : [];
+      byStep.set(step, [...(byStep.get(step) ?? []), ...measured]);
     });
   }
   const points = [...byStep].sort(([one], [other]) => one - other);
-  return [
-    points.map(([step]) => step),
-    points.map(([, values]) => meanOf(values)),
-    points.map(([, values]) => Math.min(...values)),
-    points.map(([, values]) => Math.max(...values)),
-  ];
+  // A step that no seed has measured stays in the curve, so that the line has a gap there.
+  const line = (/** @type {(values: number[]) => number} */ combine) => points.map(([, values]) => (values.length ? combine(values) : null));
+  return [points.map(([step]) => step), line(meanOf), line((values) => Math.min(...values)), line((values) => Math.max(...values))];
 }
 
 /** @param {any} record */
