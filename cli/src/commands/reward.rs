@@ -1,7 +1,7 @@
 //! `tina reward`: scores completions from standard input with a config's rewards.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     io::{BufRead as _, Write as _},
     path::PathBuf,
 };
@@ -13,7 +13,7 @@ use tina_data::PromptRenderer;
 use tina_model::{ModelSource, TextModel};
 use tina_prepare::load_config;
 use tina_reply::{ParsedReply, ReasoningMode, ReplyFormat};
-use tina_results::RewardValue;
+use tina_results::{RewardValue, unscored::find_broken_reward};
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer, Reward, llm_judge::JudgeTask,
 };
@@ -119,12 +119,7 @@ struct BrokenReward {
 
 /// Fails if a reward has errors and no score at all, as a run would.
 fn check_for_broken_reward(completions: &[Vec<RewardValue>]) -> Result<(), BrokenReward> {
-    let values = || completions.iter().flatten();
-    let working: HashSet<&str> = values()
-        .filter(|reward| reward.value.is_some())
-        .map(|reward| &*reward.name)
-        .collect();
-    match values().find(|reward| reward.is_error && !working.contains(&*reward.name)) {
+    match find_broken_reward(completions.iter().flatten()) {
         Some(broken) => Err(BrokenReward {
             name: broken.name.to_string(),
             reason: broken.reason.clone().unwrap_or_default(),

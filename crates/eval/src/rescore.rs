@@ -12,7 +12,7 @@ use std::{
 use tina_config::{RunConfig, SettingChange};
 use tina_data::{DataError, Dataset, ProgressCallback, PromptFinder, PromptRenderer};
 use tina_model::Tokenizer;
-use tina_results::{Comparison, Group};
+use tina_results::{Comparison, unscored::find_broken_reward};
 use tina_reward::RewardKind;
 use tina_run::{
     open::{Overrides, Run, RunError},
@@ -141,8 +141,15 @@ impl Rescoring {
             .rescore(self.tokenizer.clone(), recorded, &kept)
             .await?;
         // A later step may consist only of completions that a reward has always failed on.
-        if report.steps.is_empty() {
-            check_for_broken_reward(step, &rescored)?;
+        let values = rescored.iter().flatten().flat_map(|one| &one.rewards);
+        if report.steps.is_empty()
+            && let Some(broken) = find_broken_reward(values)
+        {
+            return Err(RescoreError::BrokenReward {
+                name: broken.name.clone(),
+                step,
+                reason: broken.reason.clone().unwrap_or_default(),
+            });
         }
 
         let comparisons = Comparisons {
@@ -171,32 +178,45 @@ fn with_prompts(step: &StepRollouts, finder: &PromptFinder<'_>) -> Option<Vec<Re
 /// Judges and sandboxed tests are expensive, and may not repeat their scores. So they are only run
 /// again if their settings have changed. Any other reward's code may have been edited.
 fn kept_rewards(config: &RunConfig, trained: &RunConfig) -> BTreeSet<usize> {
-    // What a resumed run may change, such as a judge's timeout, has no effect on scores.
-    let mut changes = SettingChange::between(trained, config);
-    changes.retain(|change| !change.rule().is_resumable() && !change.key.ends_with(".weight"));
-
+    let changes = SettingChange::between(trained, config);
     let mut kept = BTreeSet::new();
     for (at, reward) in config.reward.iter().enumerate() {
-        let is_expensive = matches!(reward.kind, RewardKind::LlmJudge(_) | RewardKind::Code(_));
         let prefix = format!("reward.{at}.");
-        let is_unchanged = !changes.iter().any(|change| change.key.starts_with(&prefix));
-        if is_expensive && is_unchanged {
+        let mut own = changes.iter().filter(|change| {
+            let key = change.key.strip_prefix(&prefix);
+            key.is_some_and(|key| key != "weight" && key != "slots")
+        });
+        let is_kept = match reward.kind {
+            // What a resumed run may change, such as the timeout, has no effect on a judge's scores.
+            RewardKind::LlmJudge(_) => own.all(|change| change.rule().is_resumable()),
+            // Code that exceeds its time or memory fails its tests, so those limits count too.
+            RewardKind::Code(_) => own.next().is_none(),
+            _ => false,
+        };
+        if is_kept {
             kept.insert(at);
         }
     }
     kept
 }
 
-fn check_for_broken_reward(step: u64, groups: &[Group]) -> Result<(), RescoreError> {
-    let values = || groups.iter().flatten().flat_map(|one| &one.rewards);
-    for error in values().filter(|value| value.is_error) {
-        if !values().any(|other| other.name == error.name && other.value.is_some()) {
-            return Err(RescoreError::BrokenReward {
-                name: error.name.clone(),
-                step,
-                reason: error.reason.clone().unwrap_or_default(),
-            });
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expensive_reward_is_kept_unless_a_setting_can_change_its_scores() {
+        let config = |sets: &[String]| {
+            let text = "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n\
+                        reward = [{kind = 'numeric'}, {kind = 'code'}]";
+            RunConfig::parse(text, "t", Path::new("/"), sets, |_, _| ()).unwrap()
+        };
+        let kept =
+            |set: &str| Vec::from_iter(kept_rewards(&config(&[set.to_owned()]), &config(&[])));
+
+        assert_eq!(kept("reward.1.weight=2"), [1]);
+        assert_eq!(kept("reward.1.slots=2"), [1]);
+        assert!(kept("reward.1.timeout_s=10").is_empty());
+        assert!(kept("reward.1.partial=true").is_empty());
     }
-    Ok(())
 }

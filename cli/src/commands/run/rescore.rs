@@ -6,7 +6,7 @@ use serde::Serialize;
 use tina_base::shell;
 use tina_config::RunConfig;
 use tina_eval::rescore::{ChangedCompletion, RescoreReport, Rescoring, StepChange};
-use tina_results::words;
+use tina_results::{statistics::mean_if_any, words};
 use tina_run::{folder::CONFIG_FILE, open::run_folder};
 
 use crate::{
@@ -154,16 +154,13 @@ fn row(steps: &[StepChange]) -> [String; 5] {
     let changed_signs: u64 = steps.iter().map(|one| one.changed_signs).sum();
     [
         name,
-        reward(mean(steps.iter().filter_map(|one| one.reward_before))),
-        reward(mean(steps.iter().filter_map(|one| one.reward_after))),
+        reward(mean_if_any(
+            steps.iter().filter_map(|one| one.reward_before),
+        )),
+        reward(mean_if_any(steps.iter().filter_map(|one| one.reward_after))),
         format!("{changed_rewards} of {completions}"),
         format!("{changed_signs} of {completions}"),
     ]
-}
-
-fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
-    let values = Vec::from_iter(values);
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
 fn reward(value: Option<f64>) -> String {

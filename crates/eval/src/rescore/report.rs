@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use serde::Serialize;
-use tina_results::{Comparison, Completion, Group};
+use tina_results::{Comparison, Completion, Group, statistics::mean_if_any};
 use tina_scoring::RecordedGroup;
 
 const MAX_EXAMPLES: usize = 3;
@@ -149,7 +149,7 @@ fn is_close(one: f64, other: f64) -> bool {
 /// Every estimator of advantages scales these by a positive number, so they have its signs.
 fn advantages(comparison: &Comparison, group: &Group) -> Vec<f64> {
     let values = comparison.values(group);
-    let mean = mean(values.iter().flatten().copied()).unwrap_or_default();
+    let mean = mean_if_any(values.iter().flatten().copied()).unwrap_or_default();
     let distance = |value: &Option<f64>| match value {
         Some(value) if !is_close(*value, mean) => value - mean,
         _ => 0.0,
@@ -158,12 +158,7 @@ fn advantages(comparison: &Comparison, group: &Group) -> Vec<f64> {
 }
 
 fn mean_reward<'a>(completions: impl Iterator<Item = &'a Arc<Completion>>) -> Option<f64> {
-    mean(completions.filter_map(|one| one.total_reward()))
-}
-
-fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
-    let values = Vec::from_iter(values);
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
+    mean_if_any(completions.filter_map(|one| one.total_reward()))
 }
 
 #[cfg(test)]
