@@ -89,21 +89,7 @@ impl<'a> Setup<'a> {
             sets.push(set_path("run.store", &runs.join("store")));
         }
 
-        // Invented text is never correct. A penalty on length gives the groups an advantage to train
-        // on, and calls neither a program nor an LLM judge.
-        let limit = given.max_tokens();
-        sets.push(format!("sampling.max_tokens={limit}"));
-        sets.push(format!("reward=[{{kind='soft_overlong',cache={limit}}}]"));
-        sets.extend(OVERRIDES.map(String::from));
-        for (key, is_set) in [
-            ("sampling.regex", given.sampling.regex.is_some()),
-            ("sampling.schema", given.sampling.schema.is_some()),
-            ("data.pass_rate", given.data.pass_rate.is_some()),
-        ] {
-            if is_set {
-                sets.push(format!("{key}={{unset=true}}"));
-            }
-        }
+        sets.extend(overrides_for_invented_text(&given));
 
         let config = load_config(&args.config, &sets)?;
         if config.run_dir().exists() {
@@ -195,6 +181,27 @@ impl<'a> Setup<'a> {
 fn built_file(path: &Path) -> Result<PathBuf> {
     let advice = "build it with `cargo build -p tina -p tina-bench`";
     Ok(fs::canonicalize(path).map_err(|error| format!("{}: {error}; {advice}", path.display()))?)
+}
+
+fn overrides_for_invented_text(given: &RunConfig) -> Vec<String> {
+    // Invented text is never correct. A penalty on length gives the groups an advantage to train
+    // on, and calls neither a program nor an LLM judge.
+    let limit = given.max_tokens();
+    let mut sets = vec![
+        format!("sampling.max_tokens={limit}"),
+        format!("reward=[{{kind='soft_overlong',cache={limit}}}]"),
+    ];
+    sets.extend(OVERRIDES.map(String::from));
+    for (key, is_set) in [
+        ("sampling.regex", given.sampling.regex.is_some()),
+        ("sampling.schema", given.sampling.schema.is_some()),
+        ("data.pass_rate", given.data.pass_rate.is_some()),
+    ] {
+        if is_set {
+            sets.push(format!("{key}={{unset=true}}"));
+        }
+    }
+    sets
 }
 
 fn check_supported(config: &RunConfig, args: &Args) -> Result<()> {

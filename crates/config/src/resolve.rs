@@ -104,10 +104,7 @@ pub(crate) fn resolve(
         choices,
     } in layers(of_owner, start, &tree::places(&root))
     {
-        let mut above = root.clone();
-        apply_overrides(&mut above, sets, &mut RunConfig::reader());
-        let above = tree::places(&above);
-        if LENGTH_KEYS.iter().any(|key| above.contains_key(*key)) {
+        if sets_length(&root, sets) {
             retain_keys(&mut values, |path| !LENGTH_KEYS.contains(&path));
         }
 
@@ -147,6 +144,14 @@ pub(crate) fn resolve(
         return Err(invalid_config(reader.errors, files, sets));
     }
     Ok((Settings { config, choices }, reader))
+}
+
+/// Whether the config or its overrides say how long the run is, which replaces an inherited length.
+fn sets_length(root: &Node, sets: &[String]) -> bool {
+    let mut root = root.clone();
+    apply_overrides(&mut root, sets, &mut RunConfig::reader());
+    let places = tree::places(&root);
+    LENGTH_KEYS.iter().any(|key| places.contains_key(*key))
 }
 
 pub(crate) fn apply_overrides(root: &mut Node, sets: &[String], reader: &mut ConfigReader) {
