@@ -7,18 +7,24 @@ use crate::fixtures::{Bench, STEPS};
 
 #[test]
 fn killing_any_role_leaves_the_adapter_byte_identical() {
+    // The many steps leave time for the kill, and small ones do that as well as large ones.
+    let small = [
+        "--set=algorithm.prompts_per_step=2",
+        "--set=algorithm.completions_per_prompt=4",
+        "--set=run.steps=60",
+    ];
     let bench = Bench::new();
-    bench.up("whole", &[]).finish().summary();
+    bench.up("whole", &small).finish().summary();
     let whole = bench.final_adapter("whole");
 
     for (role, log) in [("rollout-worker", "worker-0"), ("learner", "learner")] {
         let name = format!("killed-{role}");
         // Killing the learner also kills the worker that shares its process.
         let share = format!("rollout.share_model={}", role == "learner");
-        let mut up = bench.up(&name, &["--set", &share]);
+        let mut up = bench.up(&name, &[&small[..], &["--set", &share]].concat());
         up.wait_for_step(2);
         up.kill(role);
-        assert_eq!(up.finish().summary()["steps"], STEPS);
+        assert_eq!(up.finish().summary()["steps"], 60);
         assert!(
             bench.final_adapter(&name) == whole,
             "SIGKILL of the {role} changed the adapter"

@@ -90,7 +90,11 @@ fn slow_episodes_teach_and_neither_workers_nor_deaths_change_a_byte() {
 #[test]
 fn episodes_are_played_ahead_of_the_learner() {
     let Some(bench) = bench() else { return };
-    let ahead = ["--set", "algorithm.max_staleness=2"];
+    let ahead = [
+        "--set=algorithm.max_staleness=2",
+        "--set=algorithm.prompts_per_step=2",
+        "--set=environment.processes=8",
+    ];
     let summary = bench.up("ahead", &ahead).finish().summary();
     assert_eq!(summary["steps"], STEPS);
     assert!((1..=2).contains(&bench.staleness("ahead")));
@@ -102,6 +106,7 @@ fn a_fork_imitates_the_same_episodes_as_its_parent() {
     let options = [
         "--set=run.steps=3",
         "--set=eval.problems=0",
+        "--set=environment.processes=4",
         "--set=algorithm.prompts_per_step=12",
         "--set=algorithm.advantage=maxrl",
         "--set=algorithm.self_imitation=0.5",
