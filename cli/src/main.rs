@@ -20,6 +20,7 @@ mod terminal;
 use std::{pin::Pin, process::ExitCode};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use tina_results::words::printable;
 use tracing::Level;
 
 use self::{
@@ -111,7 +112,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<Stopped>() => ExitCode::from(Stopped::EXIT_STATUS),
         Err(error) => {
-            eprintln!("error: {}", chain(error.as_ref()));
+            eprintln!("error: {}", printable(&chain(error.as_ref())));
             if error.is::<UsageError>() {
                 ExitCode::from(UsageError::EXIT_STATUS)
             } else if error.is::<WrongResults>() {

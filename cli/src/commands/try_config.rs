@@ -253,10 +253,13 @@ fn text(report: &TrialReport, args: &Args) -> String {
     text += &line(trial.right.mean, &right);
     let limit = format!("truncated by sampling.max_tokens = {}", trial.max_tokens);
     text += &line(trial.truncated_share, &limit);
-    text += &line(
-        trial.unreadable_share,
-        "unparsable: no answer could be extracted",
-    );
+    // Only a verifier extracts answers. Other rewards can just decline to score.
+    let unreadable = if trial.has_verifier {
+        "unparsable: no answer could be extracted"
+    } else {
+        "unscored"
+    };
+    text += &line(trial.unreadable_share, unreadable);
     if let Some(signal) = trial.groups_with_signal {
         let is_warmed_up = trial.warmup_steps > 0;
         let when = if is_warmed_up { " after SFT" } else { "" };

@@ -218,7 +218,9 @@ impl Progress {
             return;
         }
         self.draw("");
-        lines.into_iter().for_each(|line| println!("{line}"));
+        for line in lines {
+            println!("{}", words::printable(line));
+        }
         self.draw(self.bar.as_deref().unwrap_or_default());
     }
 

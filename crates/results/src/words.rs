@@ -57,8 +57,18 @@ pub fn cost(separator: &str, usd: f64) -> String {
 
 /// Formats a mean and its 95 % confidence interval, such as `0.451 (0.402 to 0.498)`.
 pub fn number(mean: Estimate) -> String {
+    // Equal values say nothing about their spread, so an interval without width would claim too much.
+    if mean.low == mean.high {
+        let [mean] = format_rewards([mean.mean]);
+        return format!("{mean} (all equal)");
+    }
     let [mean, low, high] = format_rewards([mean.mean, mean.low, mean.high]);
     format!("{mean} ({low} to {high})")
+}
+
+/// Replaces the control characters with which a user's or a model's text could command a terminal.
+pub fn printable(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', " ")
 }
 
 /// Formats an evaluation's result with its interval.

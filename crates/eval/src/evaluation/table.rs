@@ -6,7 +6,7 @@ use tina_results::{
     answers::labels_text,
     measure::{format_rewards, reward_decimals},
     statistics::{Estimate, Verdict},
-    task_metrics,
+    task_metrics, words,
 };
 
 use super::{AdapterReport, EvaluationReport, SuiteReport};
@@ -123,10 +123,7 @@ impl ScoreColumn {
             return "unscored".to_owned();
         }
         let text = match self {
-            Self::MeanReward => suite.mean_reward.map(|reward| {
-                let [mean, low, high] = format_rewards([reward.mean, reward.low, reward.high]);
-                format!("{mean} ({low} to {high})")
-            }),
+            Self::MeanReward => suite.mean_reward.map(words::number),
             Self::PassAt(k) => {
                 let found = suite.pass_at_k.iter().find(|pass| pass.k == k);
                 found.map(|pass| percent(pass.value, pass.low, pass.high))

@@ -65,6 +65,9 @@ pub struct Trial {
     pub max_tokens: u32,
     /// The fraction of completions from which no answer could be extracted.
     pub unreadable_share: f64,
+    /// Without a verifier, `unreadable_share` counts only the completions that have no score.
+    #[serde(skip)]
+    pub has_verifier: bool,
     /// The group size, `algorithm.completions_per_prompt`.
     pub completions_per_prompt: u32,
     /// The forecast fraction of groups with a nonzero advantage in the first ten RL steps. It is
@@ -172,6 +175,7 @@ impl Trial {
             max_tokens: config.max_tokens(),
             truncated_share: share(&examples, |one| one.completion.is_truncated()),
             unreadable_share: findings.unreadable,
+            has_verifier: findings.verifier.is_some(),
             completions_per_prompt: size,
             warmup_steps: config.sft.steps,
             groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
