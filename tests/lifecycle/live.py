@@ -12,7 +12,7 @@ from schema import Settings, to_toml
 from shell import Process, Shell
 from stored import Snapshot, parse_value, read_settings
 
-ACTIONS = ["update", "update", "reload", "reload", "broken reload", "pause"]
+ACTIONS = ["update", "update", "reload", "reload", "reload", "broken reload"]
 # The timing or the drawn config decides whether Tina has one of these reasons to refuse.
 REFUSALS = "is done or being trained|would have no effect|only SFT steps|must not be more than|the service is down"
 ENDED = "the run is ending|no coordinator is running|starting or exiting|Connection re|transport error|connection|broken pipe"
@@ -37,7 +37,8 @@ class LiveChanges:
             if run.settings.get(key) != value:
                 yield f"an update is lost: {key} is {run.settings.get(key)} instead of {value}"
 
-        marked = {change["step"] for change in run.status["changes"]}
+        # A change that a fork lists has only the fork's mark.
+        marked = {change["step"] for change in run.status["changes"]} | run.fork_steps
         # A kill may come between the answer to a reload and the end of the learner's step.
         expected = set() if run.reason in ("killed", "signal", "operator") else set(self.scales)
         if "learner.lr" in self.updates:
@@ -62,21 +63,28 @@ class Operator:
         if self.rng.random() < 0.5 and "no-workers" not in event.orders:
             self.process.wait_for(r"^step \d+/")
 
+        settings = self.settings()
+        has_program = any(reward["name"] == GRADER for reward in settings.get("reward", []))
+        # A short run would end before a program has loaded, unless it is paused or gets more steps.
+        is_paused = self.rng.random() < 0.4
+        if is_paused:
+            self.control("pause")
+        elif has_program and "reload" in actions:
+            self.update({"run.steps": settings["run.steps"] + 12})
+
         for action in actions:
-            settings = read_settings(self.shell.folder / self.folder / "config.toml")
-            has_program = any(reward["name"] == GRADER for reward in settings.get("reward", []))
-            if action == "pause":
-                self.shell.comment("meanwhile: pause, until the changes are made")
-                self.shell.query("control", "pause", self.folder)
-            elif action == "update" or not has_program:
-                self.update(self.draw_update(settings, event))
+            if action == "update" or not has_program:
+                self.update(self.draw_update(self.settings(), event))
             elif action == "reload":
                 self.reload(edit_reward())
             else:
                 self.reload_broken()
-        if "pause" in actions:
-            self.shell.query("control", "resume", self.folder)
+        if is_paused:
+            self.control("resume")
         return self.changes
+
+    def settings(self) -> Settings:
+        return read_settings(self.shell.folder / self.folder / "config.toml")
 
     def draw_update(self, settings: Settings, event: Event) -> Settings:
         # A step with the old rate then exceeds the new one, at any point of the schedule.

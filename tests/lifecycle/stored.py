@@ -47,6 +47,7 @@ class Snapshot:
     adapters: dict[int, str] = field(default_factory=dict)
     links: dict[str, int] = field(default_factory=dict)
     completions: list[Completion] = field(default_factory=list)
+    fork_steps: set[int] = field(default_factory=set)
 
     @property
     def step(self) -> int:
@@ -92,6 +93,8 @@ def read_run(shell: Shell, name: str) -> Snapshot:
 
     with closing(sqlite3.connect(f"{(folder / 'run.db').as_uri()}?mode=ro", uri=True)) as journal:
         run.digests = {step: digest.hex() for step, digest in journal.execute("SELECT step, digest FROM steps")}
+        for (forks,) in journal.execute("SELECT value FROM meta WHERE key = 'forks'"):
+            run.fork_steps = {fork["step"] for fork in json.loads(forks)}
         rows = journal.execute(
             "SELECT step, group_id, c.text, length(c.tokens) / 4, rewards "
             "FROM completions c JOIN prompts USING (group_id) WHERE purpose = 'train'"
