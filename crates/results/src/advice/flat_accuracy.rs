@@ -10,6 +10,7 @@ use crate::{
         trend::{Curve, Rise},
     },
     measure::{Measure, format_rewards},
+    statistics::Z,
     unscored::is_unscored_eval,
 };
 
@@ -91,19 +92,28 @@ fn on_training_prompts(history: &History<'_>) -> Option<Stagnation> {
     let rise = Curve::from_total(history.steps, history.config?).rise()?;
     let after = |step: u64| history.steps.partition_point(|one| one.step <= step);
     let accuracy = |steps: &[StepRecord]| mean_over(steps, Metric::Accuracy);
+    let before = accuracy(&history.steps[..after(rise.last_early_step)])?;
+    let now = accuracy(&history.steps[after(rise.first_late_step - 1)..])?;
+
+    // Easy prompts at the start can hide that accuracy has risen as much as the reward.
+    if now - before + Z * rise.max_standard_error >= rise.share_of_range {
+        return None;
+    }
     Some(Stagnation {
-        subject: "accuracy",
-        before: accuracy(&history.steps[..after(rise.last_early_step)])?,
-        now: accuracy(&history.steps[after(rise.first_late_step - 1)..])?,
         rise,
+        subject: "accuracy",
+        before,
+        now,
     })
 }
 
 fn likely_cause(history: &History<'_>) -> Option<&'static str> {
     let is_graded = Measure::from_step(history.steps.last()?).is_graded();
-    Some(if is_graded || history.config?.reward.len() > 1 {
+    Some(if is_graded {
         "The model may earn partial credit without solving the task: read the wrong completions with \
          the highest rewards, and pay less for them."
+    } else if history.config?.reward.len() > 1 {
+        "The model may have learned only the other rewards so far. If that lasts, lower their weights."
     } else {
         "The model may be memorising its training examples, or only sampling its greedy answer more \
          often: use more examples, or harder ones."

@@ -423,7 +423,7 @@ fn a_reward_that_rises_without_held_out_accuracy_is_reported() {
     let facts =
         "The reward rose from 0.200 to 0.650, but held-out accuracy went from 37 % to 37 %.";
     assert!(text.starts_with(facts), "{text}");
-    assert!(text.contains("partial credit"), "{text}");
+    assert!(text.contains("only the other rewards"), "{text}");
     assert!(text.contains("50 % of groups were all wrong"), "{text}");
 
     let is_silent =
@@ -444,4 +444,9 @@ fn a_run_without_evaluations_is_judged_by_its_training_accuracy() {
     let text = flat_accuracy_note(&rising_run(0.65, 0.11), &[], 0.0).unwrap();
     assert!(text.contains("accuracy went from 10 % to 11 %"), "{text}");
     assert_eq!(flat_accuracy_note(&rising_run(0.65, 0.37), &[], 0.0), None);
+
+    let mut graded = rising_run(0.65, 0.11);
+    graded[15].reward_range.get_or_insert_default().graded = true;
+    let text = flat_accuracy_note(&graded, &[], 0.0).unwrap();
+    assert!(text.contains("partial credit"), "{text}");
 }

@@ -76,6 +76,8 @@ pub(super) struct Rise {
     pub(super) now: f64,
     /// The gain as a fraction of the distance from the lowest to the highest reward.
     pub(super) share_of_range: f64,
+    /// The standard error of the difference of any fraction between the two parts is at most this.
+    pub(super) max_standard_error: f64,
 }
 
 /// A reward over the steps in which it scored something.
@@ -202,6 +204,7 @@ impl Curve {
             before: self.lowest + before.mean(),
             now: self.lowest + now.mean(),
             share_of_range: (now.mean() - before.mean()) / range,
+            max_standard_error: 0.5 * (1.0 / before.groups + 1.0 / now.groups).sqrt(),
         })
     }
 

@@ -5,7 +5,7 @@
 //! | `eval.patience` | after an evaluation, and at the start | with the newest step |
 //! | a solved task | after a step, and at the start | with the newest step |
 //! | no learning signal | after a step | at once, as a failure |
-//! | no completion was ever scored | after the last step | at once, as a failure |
+//! | no completion was ever scored | after the last step, and at the start | at once, as a failure |
 //! | a limit of time or cost lies ahead | after a step | with the last step that fits |
 //! | that limit is reached | all the time | at once, after a grace period for work under way |
 //!
@@ -23,7 +23,7 @@ use tina_proto::v1::{self, NoSignal};
 use tina_results::{
     advice::notes::no_signal_reason,
     end::EndReason,
-    summary::{EARLY_STOPPING_MESSAGE, has_stopped_improving},
+    summary::{EARLY_STOPPING_MESSAGE, has_stopped_improving, since_last_change},
 };
 
 use crate::budget::Budget;
@@ -107,6 +107,9 @@ impl StopPolicy {
 
     pub fn at_start(&mut self, run: &RunProgress<'_>) -> Option<StopDecision> {
         if let Some(decision) = self.after_evaluation(run) {
+            return Some(decision);
+        }
+        if let Some(decision) = self.check_any_score(run) {
             return Some(decision);
         }
 
@@ -208,15 +211,22 @@ impl StopPolicy {
         if limit == 0 || run.counts.done < self.config.run.steps {
             return None;
         }
-        let mut sampled = run.steps.iter().filter(|step| step.has_completions());
-        if !sampled.all(|step| step.no_signal == NoSignal::NotJudged) {
+        // The steps before a fork or a reload were scored by another reward.
+        let mut sampled = since_last_change(run.steps).to_vec();
+        sampled.retain(StepRecord::has_completions);
+        let is_unscored = |step: &StepRecord| step.no_signal == NoSignal::NotJudged;
+        if sampled.is_empty() || !sampled.iter().all(is_unscored) {
             return None;
         }
 
         let (_, cause) = self.no_signal_reason(run)?;
+        let text = format!(
+            "{cause}\nThis happened in every RL step with these settings, and no step is left: \
+             start a new run, or raise run.steps when you resume."
+        );
         Some(StopDecision {
             when: StopTime::Now,
-            reason: EndReason::NoSignal(format!("{cause}\nThis happened in every RL step.")),
+            reason: EndReason::NoSignal(text),
             message: None,
         })
     }

@@ -268,3 +268,14 @@ fn a_short_run_without_any_score_fails() {
     assert_eq!(last_decisions(20, NoSignal::Unspecified), []);
     assert_eq!(last_decisions(0, NoSignal::NotJudged), []);
 }
+
+#[test]
+fn a_fork_without_any_score_fails_although_its_parent_had_some() {
+    let mut run = Run::with_settings(&["run.steps=2", "run.max_steps_without_signal=20"]);
+    run.step(NoSignal::Unspecified);
+    run.steps[0].precedes_change = true;
+
+    let decisions = run.step(NoSignal::NotJudged);
+    assert!(matches!(decisions[0].reason, EndReason::NoSignal(_)));
+    assert_eq!(run.resume().as_ref(), decisions.first());
+}
