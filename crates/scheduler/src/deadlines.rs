@@ -126,15 +126,13 @@ impl Scheduler {
     /// Returns an error message if all of an evaluation's own workers have given up on an adapter,
     /// such as one whose weights are finite and whose log-probs aren't.
     fn unloadable_adapter(&self) -> Option<String> {
-        let launched = self.plan.launched_workers;
-        let workers = &self.workers.open;
-        if !self.has_fixed_policies() || launched == 0 || workers.len() < launched {
+        if !self.has_fixed_policies() || !self.have_launched_workers_connected() {
             return None;
         }
-        if !workers.values().all(Worker::gave_up_loading) {
+        if !self.workers.on_duty().all(Worker::gave_up_loading) {
             return None;
         }
-        let error = workers.values().next()?.load_error.as_ref()?;
+        let error = self.workers.on_duty().next()?.load_error.as_ref()?;
         Some(format!(
             "no worker can load the adapter: {error}. Evaluate another checkpoint"
         ))
@@ -143,12 +141,16 @@ impl Scheduler {
     /// Returns an error message if all locally started workers have connected and the scheduler has
     /// rejected every worker. Neither waiting nor a restart would help then.
     fn all_refused(&self) -> Option<String> {
-        let launched = self.plan.launched_workers;
-        if launched == 0 || self.workers.open.len() < launched {
+        if !self.have_launched_workers_connected() {
             return None;
         }
         let reason = |worker: &Worker| Some(format!("{}: {}", worker.id, worker.refused.as_ref()?));
-        let reasons: Option<Vec<String>> = self.workers.open.values().map(reason).collect();
+        let reasons: Option<Vec<String>> = self.workers.on_duty().map(reason).collect();
         reasons.map(|reasons| format!("all workers are refused; {}", reasons.join("; ")))
+    }
+
+    fn have_launched_workers_connected(&self) -> bool {
+        let launched = self.launched_workers();
+        launched > 0 && self.workers.on_duty().count() >= launched
     }
 }

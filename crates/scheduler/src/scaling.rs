@@ -98,7 +98,7 @@ pub enum ScalingError {
 #[derive(Debug, Default)]
 pub(crate) struct Scaling {
     pub(crate) local: LocalWorkers,
-    /// A request to scale excludes all others, because it relies on the workers that it keeps.
+    /// A request to scale relies on the local workers that it keeps, so no other may change those.
     scale: Option<Scale>,
     drains: Vec<Drain>,
 }
@@ -145,9 +145,6 @@ impl Scheduler {
     fn check_can_change_workers(&self) -> Result<(), ScalingError> {
         if self.stop_request.is_some() {
             return Err(ScalingError::Stopping);
-        }
-        if self.scaling.scale.is_some() {
-            return Err(ScalingError::Busy);
         }
         Ok(())
     }

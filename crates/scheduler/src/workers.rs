@@ -241,7 +241,7 @@ impl Workers {
     }
 
     /// The connected workers, except for those on standby.
-    pub(super) fn on_duty(&self) -> impl Iterator<Item = &Worker> {
+    pub(crate) fn on_duty(&self) -> impl Iterator<Item = &Worker> {
         let workers = self.open.values();
         workers.filter(|worker| worker.duty != Duty::Standby)
     }

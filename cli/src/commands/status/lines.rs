@@ -15,6 +15,7 @@ pub(super) async fn follow(target: &Target, format: Format) -> Result<RunStatus,
     let watcher = Watcher {
         request: WatchStatusRequest::default(),
         on_status: &mut |status| printer.update(status),
+        on_saving: &mut |_| (),
     };
     let mut ending = watcher.follow(target).await?;
     printer.finish(&mut ending.status)?;

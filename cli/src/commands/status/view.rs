@@ -73,6 +73,7 @@ pub(super) async fn follow(target: &Target) -> Result<RunStatus, Failure> {
             state.borrow_mut().update(status, Instant::now());
             Ok(())
         },
+        on_saving: &mut |status| state.borrow_mut().update(status.clone(), Instant::now()),
     };
 
     let mut signals = Signals::new()?;

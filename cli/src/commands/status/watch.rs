@@ -39,6 +39,8 @@ pub(super) struct Watcher<'a> {
     pub(super) request: WatchStatusRequest,
     /// This gets every status but the final one.
     pub(super) on_status: &'a mut dyn FnMut(RunStatus) -> Result<(), Failure>,
+    /// This gets the status of a run that has ended, and is still being saved.
+    pub(super) on_saving: &'a mut dyn FnMut(&RunStatus),
 }
 
 impl Watcher<'_> {
@@ -114,6 +116,7 @@ impl Watcher<'_> {
                 if let Some(earlier) = last.take() {
                     status.events.splice(..0, earlier.events);
                 }
+                (self.on_saving)(&status);
                 last = Some(status);
             } else {
                 (self.on_status)(status)?;

@@ -22,6 +22,13 @@ impl Scheduler {
         id: String,
     ) -> Result<(), ScalingError> {
         self.check_can_change_workers()?;
+        // This is the way to abandon a new worker that hangs while it starts.
+        if self.scaling.local.is_starting(&id) {
+            self.give_up_on(&id, "an operator has drained it");
+        } else if self.scaling.scale.is_some() && self.scaling.local.get(&id).is_some() {
+            return Err(ScalingError::Busy);
+        }
+
         let local = self.scaling.local.get(&id);
         let connected = self.workers.with_id(&id);
         let is_needed = match (connected, local) {

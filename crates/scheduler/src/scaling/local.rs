@@ -128,6 +128,15 @@ impl Scheduler {
         };
     }
 
+    /// Returns the number of local workers that the run should have now.
+    pub(crate) fn launched_workers(&self) -> usize {
+        if self.scaling.local.all.is_empty() {
+            return self.plan.launched_workers;
+        }
+        let workers = self.scaling.local.all.iter();
+        workers.filter(|worker| worker.is_wanted()).count()
+    }
+
     /// Whether this local process belongs to a worker that an operator is adding or retiring. Its exit
     /// is then part of that request's outcome, and it isn't restarted.
     pub fn is_changing_worker(&self, process: &str) -> bool {

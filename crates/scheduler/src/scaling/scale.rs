@@ -71,7 +71,7 @@ impl Scheduler {
             return Err(ScalingError::NoLocalWorkers);
         }
         self.check_can_change_workers()?;
-        if !self.scaling.drains.is_empty() {
+        if self.scaling.scale.is_some() || !self.scaling.drains.is_empty() {
             return Err(ScalingError::Busy);
         }
 
@@ -154,6 +154,10 @@ impl Scheduler {
         if worker.origin == WorkerOrigin::Colocated {
             self.end_standby(id);
         } else {
+            // The new process mustn't wait out the backoff of an earlier one with its id.
+            if let Some((earlier, _)) = self.workers.departed.get_mut(id) {
+                earlier.health.record_success();
+            }
             self.command(ScalingCommand::StartWorker {
                 id: id.clone(),
                 device: *device,
@@ -176,10 +180,11 @@ impl Scheduler {
         {
             return Readiness::Failed(format!("it can't load the adapter: {error}"));
         }
+        if worker.health.on_probation() {
+            return Readiness::Failed("its samples keep failing".to_owned());
+        }
 
-        // Only its log-probs under an adapter show that a worker computes what the learner does.
-        let gets_no_adapter = self.policy.is_none() || self.next_step_is_offline_sft();
-        if worker.takes_work() && (worker.loaded.is_some() || gets_no_adapter) {
+        if self.can_sample(worker) {
             return Readiness::Ready;
         }
         Readiness::NotYet

@@ -303,3 +303,37 @@ fn a_second_worker_with_an_id_is_refused_once_the_first_has_shown_that_it_lives(
     fixture.beats(1, &[0], |second| second);
     assert!(is_refused(&mut fixture, 3));
 }
+
+#[test]
+fn a_worker_that_hangs_while_it_starts_can_be_drained() {
+    let mut fixture = SchedulerFixture::with_local_workers(&[(Cpu, WorkerOrigin::Config)]);
+    fixture.scale(&[Cuda(1)]);
+    let drain = ScalingEvent::Drain(REQUEST + 1, "worker-1".to_owned());
+    fixture.send(Event::Scaling(drain));
+    assert!(fixture.has(&ScalingCommand::EndProcess("worker-1".into())));
+
+    fixture.process_ends("worker-1");
+    let error = fixture.outcome().unwrap().unwrap_err().to_string();
+    assert!(error.contains("an operator has drained it"), "{error}");
+    let drained = Ok("worker-1 has exited".to_owned());
+    assert!(fixture.has(&ScalingCommand::Outcome(REQUEST + 1, drained)));
+}
+
+#[test]
+fn no_worker_is_retired_for_one_that_is_frozen_or_unchecked() {
+    let workers = [Cuda(0), Cuda(1)].map(|device| (device, WorkerOrigin::Config));
+    let mut fixture = SchedulerFixture::with_local_workers(&workers);
+    fixture.scheduler.plan.silence_timeout = Duration::from_secs(1);
+    fixture.beats(2, &[1], |second| second);
+    fixture.scale(&[Cuda(0)]);
+    assert_eq!(fixture.status("worker-1").state, "ready");
+
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.worker_joins(1, 8, "cpu-x");
+    fixture.drain("w0");
+    let id = "w0".to_owned();
+    assert_eq!(
+        fixture.outcome(),
+        Some(Err(ScalingError::LastWorker { id }))
+    );
+}

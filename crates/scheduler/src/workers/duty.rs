@@ -19,12 +19,19 @@ pub(crate) enum Duty {
 impl Scheduler {
     /// Whether a worker other than this one can take over its samples.
     pub(crate) fn has_other_worker(&self, id: &str) -> bool {
-        self.workers.open.values().any(|worker| {
-            let is_healthy = !worker.gave_up_loading()
-                && !worker.health.on_probation()
-                && !self.is_unresponsive(worker);
-            *worker.id != *id && worker.takes_work() && is_healthy
-        })
+        let mut workers = self.workers.open.values();
+        workers.any(|worker| *worker.id != *id && self.can_sample(worker))
+    }
+
+    /// Whether the run can rely on this worker alone.
+    pub(crate) fn can_sample(&self, worker: &Worker) -> bool {
+        let is_healthy = !worker.gave_up_loading()
+            && !worker.health.on_probation()
+            && !self.is_unresponsive(worker);
+        // Only its log-probs under an adapter show that a worker computes what the learner does. SFT on
+        // a dataset's answers sends no adapter.
+        let is_checked = worker.loaded.is_some() || self.next_step_is_offline_sft();
+        worker.takes_work() && is_healthy && is_checked
     }
 
     /// Whether a worker that connects has been drained. `before` is the last worker with its id.

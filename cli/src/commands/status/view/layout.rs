@@ -166,6 +166,9 @@ fn draw_enlarged(
     };
     let area = draw_title(title, area, buffer);
 
+    // ratatui can wrap a line so that it is one wide character too long, and then draws past the area.
+    let width = area.width.saturating_sub(2);
+    let area = Rect { width, ..area };
     let paragraph = Paragraph::new(lines).wrap(Wrap { trim: false });
     let hidden = paragraph
         .line_count(area.width)

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tina_metrics::wire;
-use tina_proto::v1::{RunStatus, StatusEvent};
+use tina_proto::v1::{CurvePoint, RunStatus, StatusEvent};
 use tina_results::curve::Curve;
 
 use crate::commands::status::events::EventLines;
@@ -41,6 +41,41 @@ pub(super) enum Navigation {
     Scroll(i16),
 }
 
+/// Continues the curve where a status has only the recent steps, as one from a run's folder or from the
+/// coordinator of an earlier release does.
+#[derive(Default)]
+struct CurveHistory {
+    /// The last curve that a coordinator has sent.
+    received: Vec<CurvePoint>,
+    later_steps: Curve,
+    last_step: u64,
+}
+
+impl CurveHistory {
+    fn update(&mut self, status: &RunStatus) -> Vec<CurvePoint> {
+        if let Some(last) = status.curve.last() {
+            *self = Self {
+                received: status.curve.clone(),
+                later_steps: Curve::default(),
+                last_step: last.step,
+            };
+        }
+        if status.step < self.last_step {
+            self.received.retain(|point| point.step <= status.step);
+            self.later_steps.roll_back(status.step);
+            self.last_step = status.step;
+        }
+
+        for record in wire::recent_steps(status) {
+            if record.step > self.last_step {
+                self.later_steps.add(&record);
+                self.last_step = record.step;
+            }
+        }
+        [self.received.clone(), self.later_steps.points_with(&[])].concat()
+    }
+}
+
 pub(super) struct ViewState {
     /// The newest status, with all events so far.
     newest: Option<RunStatus>,
@@ -48,6 +83,7 @@ pub(super) struct ViewState {
     /// When the newest status arrived, or the view began to wait for the first.
     received: Instant,
     seen: EventLines,
+    history: CurveHistory,
     pub(super) enlarged: Option<Panel>,
     /// The number of lines above the top of the enlarged panel.
     pub(super) scroll: u16,
@@ -60,6 +96,7 @@ impl ViewState {
             frozen: None,
             received: now,
             seen: EventLines::default(),
+            history: CurveHistory::default(),
             enlarged: None,
             scroll: 0,
         }
@@ -69,14 +106,7 @@ impl ViewState {
         let previous = self.newest.take().unwrap_or_default();
         status.events = self.merge_events(previous.events, status.events);
 
-        // A run's folder and the coordinators of earlier releases send only the recent steps.
-        if status.curve.is_empty() {
-            status.curve = previous.curve;
-            let known = status.curve.last().map_or(0, |point| point.step);
-            let later = wire::recent_steps(&status).filter(|record| record.step > known);
-            let later = Curve::default().points_with(&Vec::from_iter(later));
-            status.curve.extend(later);
-        }
+        status.curve = self.history.update(&status);
         if status.completions.is_empty() {
             status.completions = previous.completions;
         }
@@ -123,6 +153,14 @@ impl ViewState {
 
     /// Returns the time since the last report, if the next one is overdue.
     pub(super) fn silence(&self, now: Instant) -> Option<Duration> {
+        // A run that has ended sends nothing while it is saved, which may include a long upload.
+        if self
+            .newest
+            .as_ref()
+            .is_some_and(|status| status.end.is_some())
+        {
+            return None;
+        }
         let silence = now.saturating_duration_since(self.received);
         (silence >= MAX_SILENCE).then_some(silence)
     }

@@ -235,3 +235,44 @@ fn a_frozen_view_loses_no_event_and_still_reports_silence() {
     state.navigate(Navigation::Enlarge(Panel::Messages));
     assert_shows(&frame(state), &["step 501/", "missed 2 events", "event 29"]);
 }
+
+#[test]
+fn wide_characters_after_an_invisible_one_stay_within_the_screen() {
+    let mut status = large_run();
+    for count in 38..44 {
+        status.notes = vec![format!("\na\u{200b}{}", "漢".repeat(count))];
+        status.completions[0].text.clone_from(&status.notes[0]);
+        for panel in [Panel::Messages, Panel::Completions] {
+            let state = &mut showing(status.clone());
+            state.navigate(Navigation::Enlarge(panel));
+            assert_shows(&frame(state), &["漢"]);
+        }
+    }
+}
+
+#[test]
+fn a_run_that_is_being_saved_is_not_reported_as_silent() {
+    let mut status = large_run();
+    status.end = Some(tina_run::EndReason::Finished.to_wire());
+    let later = Instant::now() + Duration::from_secs(60);
+    assert!(!frame_at(&mut showing(status), STANDARD, later).contains("no report"));
+}
+
+#[test]
+fn a_curve_from_recent_steps_stays_bounded() {
+    let mut state = ViewState::new(Instant::now());
+    for step in 1..=600 {
+        let record = StepRecord {
+            step,
+            ..StepRecord::default()
+        };
+        let status = RunStatus {
+            step,
+            tail: vec![record.into()],
+            ..RunStatus::default()
+        };
+        state.update(status, Instant::now());
+    }
+    let curve = &state.shown_status().unwrap().curve;
+    assert_eq!((curve.len(), curve.last().unwrap().step), (150, 600));
+}
