@@ -241,7 +241,9 @@ fn wide_characters_after_an_invisible_one_stay_within_the_screen() {
     let mut status = large_run();
     for count in 38..44 {
         status.notes = vec![format!("\na\u{200b}{}", "漢".repeat(count))];
-        status.completions[0].text.clone_from(&status.notes[0]);
+        for completion in &mut status.completions {
+            completion.text.clone_from(&status.notes[0]);
+        }
         for panel in [Panel::Messages, Panel::Completions] {
             let state = &mut showing(status.clone());
             state.navigate(Navigation::Enlarge(panel));
