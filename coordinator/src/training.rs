@@ -54,79 +54,96 @@ pub struct CoordinatorOptions {
 pub fn run(
     options: CoordinatorOptions,
     events: mpsc::UnboundedSender<RunEvent>,
-    mut shutdown: watch::Receiver<StopRequests>,
+    shutdown: watch::Receiver<StopRequests>,
 ) -> BoxFuture<'static, Result<RunSummary, CoordinatorError>> {
     // The future is boxed so that it is compiled once here, not in every program that awaits it.
-    Box::pin(async move {
-        let started = Instant::now();
-        let CoordinatorOptions {
-            start: options,
+    Box::pin(train(options, events, shutdown))
+}
+
+async fn train(
+    options: CoordinatorOptions,
+    events: mpsc::UnboundedSender<RunEvent>,
+    mut shutdown: watch::Receiver<StopRequests>,
+) -> Result<RunSummary, CoordinatorError> {
+    let started = Instant::now();
+    let CoordinatorOptions {
+        start: options,
+        caller,
+        stop_after,
+    } = options;
+    let folder = options.claim_folder()?;
+    let saver = tina_run_store::claim(&options.config, stored_run(&options), &folder).await?;
+    // Check that the port is available before the slow loading starts. Release the port again,
+    // because clients that connect would otherwise hang until loading finishes.
+    drop(Services::bind(&options.config.cluster).await?);
+
+    let note = &notes_to(&events);
+    let earlier = options.earlier_start(&folder, note)?;
+    let mut inputs = options
+        .load_inputs(&earlier, note.clone(), &mut shutdown)
+        .await?;
+    let fallbacks = options.fit_to_devices(&earlier, &mut inputs, note)?;
+    options.check_changes(&earlier, &inputs)?;
+
+    TestCheck::before_training(&inputs.config, &inputs.data, note).await?;
+    let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
+    let measured = within_limit(&options.config, started, filtering).await?;
+    let inherited = settle_data(&earlier, &mut inputs, note)?;
+    let fingerprint = options.fingerprint(&earlier, &inputs.config);
+    if let Some(caller) = &caller {
+        follow_caller(caller, &mut inputs.data, &folder, &fingerprint, note)?;
+    }
+
+    let fork = options.plan_fork(&earlier, &mut inputs, note)?;
+    let fork_caveat = fork.as_ref().and_then(|fork| fork.warning.clone());
+    let stage = inputs.stage(earlier.steps_done);
+    let examples = sft_examples(&earlier, &stage, &inputs, &measured, note)?;
+    let history = RunHistory::new(
+        &earlier,
+        &inputs.record,
+        stage,
+        options.choices,
+        fork,
+        measured.copies,
+    );
+
+    let prepared = PreparedRun {
+        fingerprint,
+        config: Arc::new(inputs.config),
+        text: inputs.text,
+        data: inputs.data,
+        discard_previous: !options.resume,
+        launch: options.launch,
+        fallbacks,
+        mode: RunMode::Training(Box::new(Training {
+            sft_schedule: examples,
+            record: inputs.record,
+            history,
+            saver,
             caller,
             stop_after,
-        } = options;
-        let folder = options.claim_folder()?;
-        let saver = tina_run_store::claim(&options.config, stored_run(&options), &folder).await?;
-        // Check that the port is available before the slow loading starts. Release the port again,
-        // because clients that connect would otherwise hang until loading finishes.
-        drop(Services::bind(&options.config.cluster).await?);
+        })),
+    };
+    let mut summary = drive(prepared, folder, started, events, shutdown).await?;
+    summary.caveats.extend(inherited);
+    summary.caveats.extend(fork_caveat);
+    Ok(summary)
+}
 
-        let note = &notes_to(&events);
-        let earlier = options.earlier_start(&folder, note)?;
-        let mut inputs = options
-            .load_inputs(&earlier, note.clone(), &mut shutdown)
-            .await?;
-        let fallbacks = options.fit_to_devices(&earlier, &mut inputs, note)?;
-        options.check_changes(&earlier, &inputs)?;
+/// Describes the examples that are left, and plans the steps on them. Returns a caveat if the run has
+/// inherited training on its held-out examples.
+fn settle_data(
+    earlier: &EarlierStart,
+    inputs: &mut Inputs,
+    note: &impl Fn(String),
+) -> Result<Option<String>, CoordinatorError> {
+    describe_data(&inputs.config, &inputs.data, note)?;
+    let inherited = inherited_overlap(inputs);
+    inherited.clone().map(note);
 
-        TestCheck::before_training(&inputs.config, &inputs.data, note).await?;
-        let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
-        let measured = within_limit(&options.config, started, filtering).await?;
-        describe_data(&inputs.config, &inputs.data, note)?;
-        let inherited = inherited_overlap(&inputs);
-        inherited.clone().map(note);
-        inputs.data.continue_after(earlier_steps(&earlier));
-        settle_steps(&mut inputs.config, &inputs.data, note);
-        let fingerprint = options.fingerprint(&earlier, &inputs.config);
-        if let Some(caller) = &caller {
-            follow_caller(caller, &mut inputs.data, &folder, &fingerprint, note)?;
-        }
-
-        let fork = options.plan_fork(&earlier, &mut inputs, note)?;
-        let fork_caveat = fork.as_ref().and_then(|fork| fork.warning.clone());
-        let stage = inputs.stage(earlier.steps_done);
-        let examples = sft_examples(&earlier, &stage, &inputs, &measured, note)?;
-        let history = RunHistory::new(
-            &earlier,
-            &inputs.record,
-            stage,
-            options.choices,
-            fork,
-            measured.copies,
-        );
-
-        let prepared = PreparedRun {
-            fingerprint,
-            config: Arc::new(inputs.config),
-            text: inputs.text,
-            data: inputs.data,
-            discard_previous: !options.resume,
-            launch: options.launch,
-            fallbacks,
-            mode: RunMode::Training(Box::new(Training {
-                sft_schedule: examples,
-                record: inputs.record,
-                history,
-                saver,
-                caller,
-                stop_after,
-            })),
-        };
-        let mut summary = drive(prepared, folder, started, events, shutdown).await?;
-        summary
-            .caveats
-            .extend(inherited.into_iter().chain(fork_caveat));
-        Ok(summary)
-    })
+    inputs.data.continue_after(earlier_steps(earlier));
+    settle_steps(&mut inputs.config, &inputs.data, note);
+    Ok(inherited)
 }
 
 fn stored_run(options: &StartOptions) -> StoredRun {

@@ -8,7 +8,7 @@ use tina_base::RoundId;
 use tina_proto::v1::Phase;
 use tina_run::journal::JournalReader;
 
-use crate::fixtures::{Bench, Ended, Up};
+use crate::fixtures::{Bench, Ended, Up, signal};
 
 const SMALL: &str = "--set run.steps=6 --set learner.lr=0.01 --set algorithm.prompts_per_step=2 \
     --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=4 --set cluster.page_port=0 \
@@ -122,12 +122,24 @@ fn an_update_gives_the_adapter_of_a_fork_despite_a_replay_and_a_resume() {
     refused(&bench, "update --set run.seed=1", "--from RUN");
     refused(&bench, "update --set run.steps=1", "step 2 is done");
     let sets = "--set learner.lr=0.002 --set run.steps=8";
+
+    let path = bench.path("runs/r/config.toml");
+    let stored = fs::read_to_string(&path).unwrap();
+    let edit = |text| fs::write(&path, stored.replace("\nlr = 0.01\n", text)).unwrap();
+    edit("\nlr = 0.5\n");
+    refused(
+        &bench,
+        &format!("update {sets}"),
+        "would overwrite that: learner.lr: was 0.01, is 0.5",
+    );
+    edit("\nlr = 0.002\n");
     accepted(&bench, &format!("update {sets}"), "updated after step 2");
 
     let status = run.status().unwrap();
     assert_eq!((status.steps, status.changes[0].step), (8, 2));
     let event = &status.events.last().unwrap().text;
     assert!(event.contains("learner.lr: was 0.01, is 0.002"), "{event}");
+    assert!(event.contains("still ends at --stop-after 6"), "{event}");
 
     go_on_after(&bench, 2);
     wait_after(&bench, &mut run, 4);
@@ -225,6 +237,98 @@ fn slow_a_reload_of_a_pipeline_leaves_no_score_of_the_old_program() {
         let expected = if eval.superseded { 1 } else { 2 };
         assert_eq!(versions(&bench, RoundId::eval(eval.step)), [expected]);
     }
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_the_old_scores_are_gone_when_a_reload_answers_during_a_step() {
+    let bench = bench(&[]);
+    let options = "--set algorithm.max_staleness=3 --set run.steps=10000 --set eval.problems=0";
+    let mut run = up(&bench, "r", options);
+    run.wait_for_step(1);
+    let learner = run.pids("learner")[0];
+    signal(learner, "STOP");
+    let has_scores = |step| !versions(&bench, RoundId::train(step)).is_empty();
+    run.wait("a step ahead of the learner's", |_| {
+        has_scores(bench.steps_done("runs/r") + 2)
+    });
+
+    let reloaded = control(&bench, "reload");
+    let has_old_scores = has_scores(bench.steps_done("runs/r") + 2);
+    signal(learner, "CONT");
+    assert_eq!(reloaded.status, Some(0), "{}", reloaded.stderr);
+    assert!(!has_old_scores);
+    run.wait_for_step(bench.steps_done("runs/r") + 3);
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_reload_tries_the_advantage_function_and_a_reward_without_weight() {
+    let bench = bench(&[2]);
+    let write_advantages = |rewards: &str| {
+        let source = format!(
+            "def compute_advantages(groups, step):\n    return [{rewards} for group in groups]\n"
+        );
+        fs::write(bench.path("advantage.py"), source).unwrap();
+    };
+    let write_metric = |value: &str| {
+        let source = format!(
+            "def compute_score(completions, **columns):\n    return [{value} for text in completions]\n"
+        );
+        fs::write(bench.path("metric.py"), source).unwrap();
+    };
+    write_advantages("group['rewards']");
+    write_metric("len(text)");
+    let options = "--set algorithm.advantage_path=advantage.py \
+        --set reward=[{kind='python',path='reward.py',per='completion',slots=1},\
+        {kind='python',name='metric',path='metric.py',per='completion',weight=0}]";
+    let mut run = up(&bench, "r", options);
+    wait_after(&bench, &mut run, 2);
+    write_second_version(&bench);
+
+    write_advantages("gruop['rewards']");
+    refused(&bench, "reload", "name 'gruop' is not defined");
+    write_advantages("group['rewards']");
+    write_metric("len(txet)");
+    refused(&bench, "reload", "\"metric\" fails on a completion");
+    write_metric("len(text)");
+    accepted(&bench, "reload", "reloaded after step 2");
+    assert_eq!(run.finish().summary()["steps"], 6);
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_only_the_limits_of_a_sweeps_member_can_change() {
+    let bench = bench(&[2]);
+    let start_sweep = || {
+        let mut command = bench.command("sweep", "r");
+        command
+            .args(SMALL.split_whitespace())
+            .args(["--vary", "learner.warmup_steps=0,1"]);
+        Bench::launch(command, bench.path("runs/r-sweep"))
+    };
+    let mut sweep = start_sweep();
+    wait_after(&bench, &mut sweep, 2);
+    let mut configs = fs::read_dir(bench.path("runs/r-sweep/configs")).unwrap();
+    let config = configs.next().unwrap().unwrap().path();
+    let member = bench.path("runs/r-sweep").join(config.file_stem().unwrap());
+    std::os::unix::fs::symlink(member, bench.path("runs/r")).unwrap();
+
+    for line in [
+        "reload",
+        "update --set learner.lr=0.1",
+        "update --set run.steps=9",
+    ] {
+        refused(&bench, line, "belongs to a sweep");
+    }
+    accepted(
+        &bench,
+        "update --set run.max_hours=5",
+        "updated after step 2",
+    );
+    go_on_after(&bench, 2);
+    sweep.finish().summary();
+    start_sweep().finish().summary();
 }
 
 #[test]

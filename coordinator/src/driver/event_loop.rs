@@ -104,8 +104,8 @@ pub(super) enum TaskResult {
     StatisticsComputed,
     /// A command from the program that drives the run.
     Command(CallerCommand),
-    /// The config in the run's folder has the newest update.
-    ConfigSaved,
+    /// The run's folder has the newest update or reload.
+    ChangeSaved,
     /// The text is a warning.
     ProgramEdited(String),
     Reload(reload::ReloadProgress),
@@ -327,7 +327,7 @@ impl EventLoop {
                 self.finish_advantages(stream, version, groups)
             }
             TaskResult::Command(command) => self.obey_caller(command),
-            TaskResult::ConfigSaved => self.save_run(),
+            TaskResult::ChangeSaved => self.save_run(),
             TaskResult::ProgramEdited(warning) => self.report_edited_program(warning),
             TaskResult::Reload(progress) => self.continue_reload(progress),
             TaskResult::Failed(error) => self.fail(error.to_string()),

@@ -275,12 +275,7 @@ pub(super) fn plan(
         waits_for_eval_results: true,
         is_paced: prepared.caller().is_some(),
         scores_whole_rounds: config.scores_whole_steps(),
-        // Without a learner the policy never changes, so no rollout can be off-policy.
-        max_staleness: if prepared.trains() {
-            config.algorithm.max_staleness
-        } else {
-            0
-        },
+        max_staleness: max_staleness(prepared),
         drain: config.drains(),
         max_resamples: config.algorithm.max_resamples,
         comparison: Comparison::new(config),
@@ -293,11 +288,7 @@ pub(super) fn plan(
         start_timeout: seconds(cluster.start_timeout_s),
         progress_timeout: seconds(cluster.progress_timeout_s),
         learner_gpus,
-        launched_workers: if prepared.launches() {
-            config.rollout.workers.len()
-        } else {
-            0
-        },
+        launched_workers: launched_workers(prepared),
         fixed_policies: fixed.map(|policy| policy.version).collect(),
         saved_adapter: saved_adapter(folder, resumed),
         settings_since: training
@@ -305,6 +296,23 @@ pub(super) fn plan(
             .map(|stage| stage.after_step),
         episodes: config.has_environment() || prepared.caller_episode_tokens().is_some(),
         probe_tolerance: PROBE_TOLERANCE,
+    }
+}
+
+/// Without a learner the policy never changes, so no rollout can be off-policy.
+fn max_staleness(prepared: &PreparedRun) -> u64 {
+    if prepared.trains() {
+        prepared.config.algorithm.max_staleness
+    } else {
+        0
+    }
+}
+
+fn launched_workers(prepared: &PreparedRun) -> usize {
+    if prepared.launches() {
+        prepared.config.rollout.workers.len()
+    } else {
+        0
     }
 }
 

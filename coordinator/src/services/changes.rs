@@ -1,5 +1,7 @@
 //! Passes the calls that change a running job to the event loop, and waits for its answer.
 
+use std::path::PathBuf;
+
 use tina_config::{RunLimit, UpdateError};
 use tina_proto::v1::ControlReply;
 use tina_run::StopCause;
@@ -56,6 +58,19 @@ pub enum ChangeRefusal {
         "another reload is under way; repeat the command when `tina status` reports its result"
     )]
     Reloading,
+    #[error(
+        "this run belongs to a sweep, whose table wouldn't show the change, so only its limits can be \
+         updated. For an edited reward, stop the sweep and repeat it. For other settings, start a sweep \
+         with another --name, or fork the run"
+    )]
+    SweepMember,
+    #[error(
+        "{} has been edited, and the update would overwrite that: {}. Undo the edit, or stop the run and \
+         resume it with that file",
+        path.display(),
+        edits.join("; ")
+    )]
+    EditedConfig { path: PathBuf, edits: Vec<String> },
     #[error("nothing was reloaded, and the run keeps its code: {0}")]
     NotLoaded(Box<dyn std::error::Error + Send + Sync>),
 }

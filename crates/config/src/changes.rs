@@ -71,6 +71,14 @@ impl SettingChange {
         changes
     }
 
+    /// Lists the changes from `recorded` to `edited` that `next` doesn't have.
+    pub fn lost_edits(recorded: &RunConfig, edited: &RunConfig, next: &RunConfig) -> Vec<Self> {
+        let overwritten = Self::all_between(edited, next);
+        let mut edits = Self::all_between(recorded, edited);
+        edits.retain(|edit| overwritten.iter().any(|change| change.key == edit.key));
+        edits
+    }
+
     fn all_between(was: &RunConfig, is: &RunConfig) -> Vec<Self> {
         let (was, is) = (values(was), values(is));
         let keys: BTreeSet<&String> = was.keys().chain(is.keys()).collect();

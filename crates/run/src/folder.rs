@@ -150,6 +150,18 @@ pub enum LockHolder {
     Sweep,
 }
 
+/// This subfolder of a sweep has a config for each member that was started.
+pub const SWEEP_CONFIGS: &str = "configs";
+
+/// Whether a sweep has started the run in `run_dir`. A fork of a member may be in the same folder.
+pub fn is_sweep_member(run_dir: &Path) -> bool {
+    let (Some(sweep), Some(name)) = (run_dir.parent(), run_dir.file_name()) else {
+        return false;
+    };
+    let config = format!("{}.toml", name.display());
+    sweep.join(LOCK).exists() && sweep.join(SWEEP_CONFIGS).join(config).exists()
+}
+
 /// What `tina improve` writes to the lock file. A coordinator leaves the file empty.
 const IMPROVE_MARK: &[u8] = b"improve\n";
 

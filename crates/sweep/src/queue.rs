@@ -15,7 +15,7 @@ use tina_config::{RunConfig, overrides_with_devices};
 use tina_prepare::InputDigests;
 use tina_run::{
     StopRequests,
-    folder::{self, JOURNAL_FILE, LockHolder, end_of_log},
+    folder::{self, JOURNAL_FILE, LockHolder, SWEEP_CONFIGS, end_of_log},
     journal::JournalReader,
 };
 use tokio::{process::Command, sync::watch, time::Instant};
@@ -89,7 +89,7 @@ impl<'a> Queue<'a> {
         changes::record_changed_rewards(member)?;
 
         let config_file = self
-            .subfolder("configs")?
+            .subfolder(SWEEP_CONFIGS)?
             .join(format!("{}.toml", member.name()));
         replace_file(&config_file, &member.config_text)
             .map_err(SweepError::in_file(&config_file))?;

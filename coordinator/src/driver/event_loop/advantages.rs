@@ -6,7 +6,7 @@ use tina_results::Group;
 use tina_scheduler::{Event, StreamId};
 use tina_scoring::advantage::AdvantageFunction;
 
-use super::{EventLoop, TaskResult};
+use super::{EventLoop, TaskResult, reload::AdvantageInput};
 
 impl EventLoop {
     /// Returns the user's function if it applies to `step`. SFT has no advantages.
@@ -30,6 +30,12 @@ impl EventLoop {
         let prompts = self.prompts.for_groups(&groups);
         let results = self.results.clone();
         let step = version.step + 1;
+        self.changes.advantage_input = Some(AdvantageInput {
+            step,
+            groups: groups.clone(),
+            prompts: prompts.clone(),
+        });
+
         self.tasks.spawn(RoundId::train(step), async move {
             let _ = results.send(match function.apply(step, groups, prompts).await {
                 Ok(groups) => TaskResult::Advantages(stream, version, groups),

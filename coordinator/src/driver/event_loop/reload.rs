@@ -1,11 +1,15 @@
 //! Executes `tina control reload`, with the result of a stop and a resume.
 //!
 //! 1. New processes load the edited programs and are tried, while the old ones go on scoring.
-//! 2. If that works, the scheduler drops the open rounds, and the learner finishes its step.
+//! 2. If that works, the scheduler and the journal drop the open rounds, and the learner finishes its step.
 //! 3. The programs are exchanged, and the journal forgets what the old ones have scored since that step.
 //! 4. Once the old programs' last results have arrived and were ignored, the rounds open again.
 
-use std::{error::Error, path::Path, sync::Arc};
+use std::{
+    error::Error,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use futures::future::OptionFuture;
 use tina_base::{RoundId, Version, threads};
@@ -14,11 +18,11 @@ use tina_data::Prompt;
 use tina_environment::Environment;
 use tina_exploration::Exploration;
 use tina_proto::v1;
-use tina_results::Completion;
+use tina_results::{Completion, Group};
 use tina_run::{
     StopCause,
     adapters::AdapterChange,
-    folder::{LOGS, RunFolder},
+    folder::{LOGS, RunFolder, is_sweep_member},
     journal::{JournalReader, JournalWrite},
 };
 use tina_scheduler::{Event, StopPolicy};
@@ -36,6 +40,14 @@ pub(super) enum Reload {
     Loading(StopCause, ChangeReply),
     AwaitingStep(Box<LoadedPrograms>),
     AwaitingOldResults,
+}
+
+/// The arguments of a call of the advantage function, with which an edited one is tried.
+#[derive(Clone)]
+pub(super) struct AdvantageInput {
+    pub(super) step: u64,
+    pub(super) groups: Vec<Group>,
+    pub(super) prompts: Vec<Arc<Prompt>>,
 }
 
 /// The edited programs, which are running and have responded.
@@ -90,6 +102,9 @@ impl EventLoop {
         if !self.config.has_programs() {
             return Err(ChangeRefusal::NoPrograms);
         }
+        if is_sweep_member(Path::new(&self.shared.spec.run_dir)) {
+            return Err(ChangeRefusal::SweepMember);
+        }
         if self.changes.reload.is_some() {
             return Err(ChangeRefusal::Reloading);
         }
@@ -106,7 +121,8 @@ impl EventLoop {
         let journal = self.shared.journal.clone();
         let run_dir = Path::new(&self.shared.spec.run_dir);
         let logs = run_dir.join(LOGS);
-        let advantage_log = Some(RunFolder::log_in(run_dir, "advantage"));
+        let advantage_log = RunFolder::log_in(run_dir, "advantage");
+        let advantage_input = self.changes.advantage_input.clone();
 
         let prompt = self.prompts.dataset().train().next();
         let round = RoundId::train(self.scheduler.steps_done() + 1);
@@ -124,7 +140,8 @@ impl EventLoop {
             Ok(Box::new(LoadedPrograms {
                 digests,
                 scorer: reloading.await?,
-                advantage_function: AdvantageFunction::load(&config, advantage_log).await?,
+                advantage_function: reload_advantages(&config, advantage_log, advantage_input)
+                    .await?,
                 environment: OptionFuture::from(environment.flatten())
                     .await
                     .transpose()?,
@@ -138,7 +155,10 @@ impl EventLoop {
             (ReloadProgress::Loaded(loaded), Some(Reload::Loading(operator, reply))) => {
                 let answer = self.hold_for(loaded, operator);
                 self.reporter.report_now(&self.scheduler);
-                let _ = reply.send(answer);
+                match answer {
+                    Ok(message) => self.answer_once_stored(message, reply, async { Ok(()) }),
+                    Err(refusal) => drop(reply.send(Err(refusal))),
+                }
             }
             (ReloadProgress::Switched(exploration), _) => {
                 self.exploration = exploration;
@@ -166,10 +186,13 @@ impl EventLoop {
         })?;
         self.check_changeable()?;
 
-        let message = self.describe_reload(&programs, self.scheduler.step_counts().committed);
+        let step = self.scheduler.step_counts().committed;
+        let message = self.describe_reload(&programs, step);
         self.changes.reload = Some(Reload::AwaitingStep(programs));
         self.scheduler.hold();
         self.handle(Event::Tick);
+        // The run may end before the switch, and a resume can't tell that an imported module was edited.
+        self.write(JournalWrite::DiscardOpenSteps(step));
         self.switch_programs_if_due();
         Ok(message)
     }
@@ -302,6 +325,21 @@ impl EventLoop {
 
 async fn hash_programs(config: Arc<RunConfig>) -> Result<ProgramDigests, LoadError> {
     Ok(threads::run_blocking(move || ProgramDigests::compute(&config)).await?)
+}
+
+/// An error in the function's body only shows in a call, and would fail the run at its next step.
+async fn reload_advantages(
+    config: &RunConfig,
+    log: PathBuf,
+    input: Option<AdvantageInput>,
+) -> Result<Option<AdvantageFunction>, LoadError> {
+    let function = AdvantageFunction::load(config, Some(log)).await?;
+    if let (Some(function), Some(input)) = (&function, input) {
+        function
+            .apply(input.step, input.groups, input.prompts)
+            .await?;
+    }
+    Ok(function)
 }
 
 /// Returns a completion of one token, for a program that has yet to score a real one.

@@ -1,24 +1,32 @@
 //! Executes `tina control update`. The new settings apply to every step that the learner doesn't have
 //! yet, so nothing is sampled again, and a pipeline stays full.
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    error::Error,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use tina_base::{atomic_file::replace_file, threads};
 use tina_config::{CONFIG_FILE, RunConfig, SettingChange, Settings};
 use tina_run::{
-    StopCause,
-    fork::ForkPoint,
-    journal::{Journal, JournalWrite},
+    StopCause, folder::is_sweep_member, fork::ForkPoint, journal::JournalWrite,
     settings_history::Stage,
 };
 use tina_scheduler::{Event, StopPolicy};
 use tokio::task::JoinHandle;
 
-use super::{EventLoop, TaskResult, reload::Reload};
+use super::{
+    EventLoop, TaskResult,
+    reload::{AdvantageInput, Reload},
+};
 use crate::{
     driver::plan,
     services::{Change, ChangeOrder, ChangeRefusal, ChangeReply},
 };
+
+type SaveError = Box<dyn Error + Send + Sync>;
 
 /// What the event loop keeps for updates and reloads.
 #[derive(Default)]
@@ -27,9 +35,11 @@ pub(super) struct LiveChanges {
     pub(super) forks: Vec<ForkPoint>,
     /// Whether the settings differ from those that the learner gets when it connects.
     pub(super) is_updated: bool,
-    /// This task stores the newest update.
+    /// This task stores the newest change.
     pub(super) saving: Option<JoinHandle<()>>,
     pub(super) reload: Option<Reload>,
+    /// This is the newest input since the run was last started.
+    pub(super) advantage_input: Option<AdvantageInput>,
 }
 
 impl EventLoop {
@@ -85,6 +95,11 @@ impl EventLoop {
         if self.caller.is_some() && has_other_schedule(was, is) {
             return Err(ChangeRefusal::StepsOfScript);
         }
+        if (has_other_rates(was, is) || has_other_schedule(was, is))
+            && is_sweep_member(Path::new(&self.shared.spec.run_dir))
+        {
+            return Err(ChangeRefusal::SweepMember);
+        }
         let counters = self.reporter.counters(&self.scheduler);
         if has_other_limits(was, is)
             && let Some((seconds, key)) = counters.time_limit(is)
@@ -93,6 +108,7 @@ impl EventLoop {
             let hours = counters.elapsed_seconds / 3600.0;
             return Err(ChangeRefusal::LimitReached { key, hours });
         }
+        self.check_no_edit_is_lost(is)?;
         Ok(updated)
     }
 
@@ -114,12 +130,19 @@ impl EventLoop {
         self.stop_policy.set_config(self.config.clone());
         self.policies.set_last_step(self.config.run.steps);
         // As after a fork, the notes mustn't blame the new rate for what the old one has done.
-        if was.learner.lr != self.config.learner.lr || was.sft.lr != self.config.sft.lr {
+        if has_other_rates(&was, &self.config) {
             self.mark_change_after(step);
         }
 
         let changes: Vec<String> = changes.iter().map(ToString::to_string).collect();
-        let changes = changes.join("; ");
+        let mut changes = changes.join("; ");
+        if let Some(last) = self.changes.stop_after
+            && self.config.run.steps > last.max(was.run.steps)
+        {
+            changes += &format!(
+                ". This start still ends at --stop-after {last}; resume the run for the rest"
+            );
+        }
         let text = format!("update ordered by {operator} applies after step {step}: {changes}");
         self.reporter.announce(text);
         if has_other_schedule(&was, &self.config) || has_other_limits(&was, &self.config) {
@@ -169,38 +192,84 @@ impl EventLoop {
         }
     }
 
-    /// Answers the operator once the update is on disk, so that it survives any later crash.
+    fn config_path(&self) -> PathBuf {
+        Path::new(&self.shared.spec.run_dir).join(CONFIG_FILE)
+    }
+
+    /// Refuses to overwrite what the user has edited in the run's config file, for its next start.
+    fn check_no_edit_is_lost(&self, updated: &RunConfig) -> Result<(), ChangeRefusal> {
+        // The file is still behind an earlier update, which has just checked it.
+        if self
+            .changes
+            .saving
+            .as_ref()
+            .is_some_and(|task| !task.is_finished())
+        {
+            return Ok(());
+        }
+        let path = self.config_path();
+        let Ok(text) = fs::read_to_string(&path) else {
+            return Ok(());
+        };
+
+        let edits = match RunConfig::from_toml(&text) {
+            Ok(edited) => {
+                let lost = SettingChange::lost_edits(&self.config, &edited, updated);
+                Vec::from_iter(lost.iter().map(ToString::to_string))
+            }
+            Err(error) => vec![error.to_string()],
+        };
+        if edits.is_empty() {
+            return Ok(());
+        }
+        Err(ChangeRefusal::EditedConfig { path, edits })
+    }
+
+    /// The file follows the journal, because what it has in addition counts as the user's edit.
     fn save_config(&mut self, message: String, reply: ChangeReply) {
+        let (path, text) = (self.config_path(), self.config.to_toml());
+        self.answer_once_stored(message, reply, async move {
+            let writing = threads::run_blocking(move || {
+                replace_file(&path, &text)
+                    .map_err(|error| format!("{}: can't be written: {error}", path.display()))
+            });
+            Ok(writing.await??)
+        });
+    }
+
+    /// Answers the operator once the journal is on disk and `save_rest` has ended, so that the change
+    /// survives any later crash.
+    pub(super) fn answer_once_stored(
+        &mut self,
+        message: String,
+        reply: ChangeReply,
+        save_rest: impl Future<Output = Result<(), SaveError>> + Send + 'static,
+    ) {
         let earlier = self.changes.saving.take();
-        let shared = self.shared.clone();
-        let config = self.config.clone();
+        let journal = self.shared.journal.clone();
         let results = self.results.clone();
         self.changes.saving = Some(threads::spawn(async move {
             if let Some(earlier) = earlier {
                 let _ = earlier.await;
             }
-            let run_dir = Path::new(&shared.spec.run_dir);
-            let result = match write_config(&shared.journal, run_dir, &config).await {
+            let saving = async {
+                journal.flush().await?;
+                save_rest.await
+            };
+            let result = match saving.await {
                 Ok(()) => {
                     let _ = reply.send(Ok(message));
-                    TaskResult::ConfigSaved
+                    TaskResult::ChangeSaved
                 }
-                Err(error) => {
-                    let path = run_dir.join(CONFIG_FILE);
-                    let text = format!("{}: can't be written: {error}", path.display());
-                    TaskResult::Failed(text.into())
-                }
+                Err(error) => TaskResult::Failed(error),
             };
             let _ = results.send(result);
         }));
     }
 }
 
-/// The file follows the journal, because what it has in addition counts as the user's edit.
-async fn write_config(journal: &Journal, run_dir: &Path, config: &RunConfig) -> io::Result<()> {
-    journal.flush().await.map_err(io::Error::other)?;
-    let (path, text) = (run_dir.join(CONFIG_FILE), config.to_toml());
-    threads::run_blocking(move || replace_file(&path, &text)).await?
+fn has_other_rates(was: &RunConfig, is: &RunConfig) -> bool {
+    was.learner.lr != is.learner.lr || was.sft.lr != is.sft.lr
 }
 
 fn has_other_schedule(was: &RunConfig, is: &RunConfig) -> bool {

@@ -66,6 +66,29 @@ fn an_update_holds_until_a_start_gives_a_new_value() {
 }
 
 #[test]
+fn an_update_holds_against_a_file_that_no_start_has_read() {
+    let file = "run.steps = 10";
+    let owner = resolve(file, "", Start::New);
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("config.toml");
+    fs::write(&path, owner.config.to_toml()).unwrap();
+    let begun = Settings::resolve(&path, Some(&owner), &[], Start::New, |_, _| ()).unwrap();
+    let updated = update(&begun, "run.steps=20 learner.lr=0.25 eval.every=7");
+
+    let resumed = resolve(file, "", Start::Resume(&updated));
+    let config = &resumed.config;
+    assert_eq!((config.run.steps, config.learner.lr), (20, Some(0.25)));
+
+    let edited = resolve(
+        "run.steps = 30\neval.every = 3",
+        "",
+        Start::Resume(&resumed),
+    )
+    .config;
+    assert_eq!((edited.run.steps, edited.eval.every), (30, 3));
+}
+
+#[test]
 fn updated_steps_replace_the_epochs_until_those_change() {
     let file = "data.epochs = 2";
     let mut begun = resolve(file, "", Start::New);

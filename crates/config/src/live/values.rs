@@ -19,6 +19,9 @@ const EPOCHS: &str = "data.epochs";
 pub(crate) struct LiveValues {
     /// This has the last value that the user's files had at any start.
     in_files: BTreeMap<String, String>,
+    /// This is false if every start has used the config in a run's folder.
+    #[serde(default)]
+    knows_files: bool,
     in_overrides: BTreeMap<String, String>,
     pub(super) updated: BTreeMap<String, String>,
 }
@@ -28,6 +31,7 @@ impl LiveValues {
     pub(crate) fn of_files(root: &Node, sets: &[String], start: Start<'_>) -> Self {
         let given = Self {
             in_files: numbers(root, |_| true),
+            knows_files: true,
             in_overrides: overridden(root, sets),
             updated: BTreeMap::new(),
         };
@@ -56,6 +60,7 @@ impl LiveValues {
         if is_replaced(EPOCHS) {
             all.updated.remove("run.steps");
         }
+        all.knows_files |= self.knows_files;
         all.in_files.extend(self.in_files);
         all.in_overrides.extend(self.in_overrides);
         all
@@ -66,7 +71,7 @@ impl LiveValues {
             return earlier.in_overrides.get(key) != Some(value);
         }
         let in_file = self.in_files.get(key);
-        in_file.is_some() && in_file != earlier.in_files.get(key)
+        earlier.knows_files && in_file.is_some() && in_file != earlier.in_files.get(key)
     }
 
     pub(super) fn update(&mut self, key: &str, value: &str) {

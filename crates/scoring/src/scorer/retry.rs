@@ -77,8 +77,9 @@ impl Controls {
                 }
                 let completions = match policy {
                     RetryPolicy::PerCompletion => vec![one.clone()],
-                    RetryPolicy::PerStep => scored.to_vec(),
-                    RetryPolicy::Never | RetryPolicy::Episodes => break,
+                    // A reward that is never retried still needs a control for a reload.
+                    RetryPolicy::PerStep | RetryPolicy::Never => scored.to_vec(),
+                    RetryPolicy::Episodes => break,
                 };
                 self.0.insert(reward, Control { score, completions });
             }
