@@ -1154,7 +1154,8 @@ section! {
         tls_client_dir: Option<String> = None;
         /// Allow addresses other than loopback without TLS. A token is still required.
         insecure: bool = false;
-        /// Let programs on this machine read the status over gRPC without TLS and credentials.
+        /// Let programs on this machine read the status over gRPC, with the newest completions,
+        /// without TLS and credentials.
         /// `--join-file` sets this if the config has neither, so that local monitoring works as it
         /// does without that option.
         local_status: bool = false;
