@@ -80,7 +80,7 @@ fn rewards_above_1_are_not_judged_as_accuracy() {
 
     let text = run(&bench, "eval runs/r").stdout;
     assert!(!text.contains("pass@1"), "{text}");
-    for words in ["| 12.250 (12.250 to 12.250) |", "| +11.250 (", "| better |"] {
+    for words in ["| 12.250 (all equal) |", "| +11.250 (", "| better |"] {
         assert!(text.contains(words), "{words}: {text}");
     }
     let report = run(&bench, "eval runs/r --json").summary();
