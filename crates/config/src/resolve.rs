@@ -131,19 +131,24 @@ pub(crate) fn resolve(
         origins: origins(&root, &in_files, &choices_by_file, start),
     };
 
-    config.fill_dependent_keys();
-    if let Some(owner) = owner {
-        keep_only_reward(&mut config, owner);
-    }
-    if let Start::Fork { parent, step } = start {
-        keep_past_sft_rate(&mut config, parent, step);
-    }
+    fill_derived_keys(&mut config, owner, start);
     check::check(&config, &mut reader);
     check(&config, &mut reader);
     if !reader.errors.is_empty() {
         return Err(invalid_config(reader.errors, files, sets));
     }
     Ok((Settings { config, choices }, reader))
+}
+
+/// Fills in the keys that follow from others, and keeps those that an earlier run has settled.
+fn fill_derived_keys(config: &mut RunConfig, owner: Option<&Settings>, start: Start<'_>) {
+    config.fill_dependent_keys();
+    if let Some(owner) = owner {
+        keep_only_reward(config, owner);
+    }
+    if let Start::Fork { parent, step } = start {
+        keep_past_sft_rate(config, parent, step);
+    }
 }
 
 /// Whether the config or its overrides say how long the run is, which replaces an inherited length.

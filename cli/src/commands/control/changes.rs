@@ -50,9 +50,8 @@ fn print_reply(
     Ok(())
 }
 
-/// A refusal may quote the log of a reward.
 fn explain(status: &Status) -> String {
-    let reason = reason(status).replace(|c: char| c.is_control() && c != '\n', " ");
+    let reason = reason(status);
     match status.code() {
         _ if is_unknown_method(status) => {
             "the run's coordinator is of an older release, which can't change a running job; stop the \

@@ -254,24 +254,24 @@ impl Simulation {
         self.later(delay, scored);
     }
 
+    fn sample_key(&self, id: SampleId) -> PromptKey {
+        let episode = self.episodes.get(&id.with_call(0));
+        key_of(id, episode.map_or(&[], |episode| &episode.tokens))
+    }
+
     fn execute(&mut self, command: Command) {
         match command {
-            Command::Sample(
-                stream,
-                Assignment {
-                    group, ref indices, ..
-                },
-            ) => {
+            Command::Sample(stream, ref assignment) => {
+                let Assignment { group, indices, .. } = assignment;
+                let group = *group;
                 assert!(
                     !self.drained.contains(&stream),
                     "a drained worker gets samples"
                 );
-                let key = |&index: &u32| {
-                    let id = SampleId { group, index };
-                    let episode = self.episodes.get(&id.with_call(0));
-                    key_of(id, episode.map_or(&[], |episode| &episode.tokens))
-                };
-                let keys = indices.iter().map(key).collect();
+                let keys = indices
+                    .iter()
+                    .map(|&index| self.sample_key(SampleId { group, index }))
+                    .collect();
                 self.send(stream, Happening::ToWorker(stream, command, keys));
             }
             Command::LoadAdapter { stream, .. } | Command::Cancel(stream, ..) => {

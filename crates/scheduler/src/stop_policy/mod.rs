@@ -212,10 +212,9 @@ impl StopPolicy {
             return None;
         }
         // The steps before a fork or a reload were scored by another reward.
-        let mut sampled = since_last_change(run.steps).to_vec();
-        sampled.retain(StepRecord::has_completions);
-        let is_unscored = |step: &StepRecord| step.no_signal == NoSignal::NotJudged;
-        if sampled.is_empty() || !sampled.iter().all(is_unscored) {
+        let steps = since_last_change(run.steps).iter();
+        let mut sampled = steps.filter(|step| step.has_completions()).peekable();
+        if sampled.peek().is_none() || !sampled.all(|step| step.no_signal == NoSignal::NotJudged) {
             return None;
         }
 
