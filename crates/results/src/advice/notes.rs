@@ -148,6 +148,16 @@ pub fn notes_for(
     notes.into_iter().map(|note| note.text).collect()
 }
 
+/// Whether a teacher or the user's advantage function trains a step whose rewards give no signal.
+pub fn trains_despite(reason: NoSignal, config: &RunConfig) -> bool {
+    let has_tokens_in_loss = match reason {
+        NoSignal::Alike | NoSignal::Solved => true,
+        NoSignal::CutOff => !config.algorithm.mask_truncated,
+        NoSignal::NotJudged | NoSignal::Unspecified => false,
+    };
+    has_tokens_in_loss && config.learns_from_equal_rewards()
+}
+
 /// Returns why the latest step had no learning signal and a message with the remedy, or `None` if
 /// it had a signal. The last `streak` of `steps` are the consecutive steps without a signal,
 /// whose accuracy determines whether the task is solved.
@@ -163,7 +173,7 @@ pub fn no_signal_reason(
     };
     let reason = match history.recent.last()?.no_signal {
         NoSignal::Unspecified => return None,
-        NoSignal::Alike | NoSignal::Solved if config.learns_from_equal_rewards() => return None,
+        reason if trains_despite(reason, config) => return None,
         NoSignal::Alike | NoSignal::Solved if signal::is_solved(history) => {
             let text =
                 "Solved: nearly all completions were correct, so there was nothing left to learn.";

@@ -21,7 +21,7 @@ use tina_config::RunConfig;
 use tina_metrics::StepRecord;
 use tina_proto::v1::{self, NoSignal};
 use tina_results::{
-    advice::notes::no_signal_reason,
+    advice::notes::{no_signal_reason, trains_despite},
     end::EndReason,
     summary::{EARLY_STOPPING_MESSAGE, has_stopped_improving, since_last_change},
 };
@@ -93,10 +93,7 @@ pub struct StopPolicy {
 impl StopPolicy {
     /// `without_signal` says why the latest recorded steps had no learning signal, oldest first.
     pub fn new(config: Arc<RunConfig>, without_signal: &[NoSignal]) -> Self {
-        let has_signal = |reason: &NoSignal| {
-            config.learns_from_equal_rewards()
-                && matches!(reason, NoSignal::Alike | NoSignal::Solved)
-        };
+        let has_signal = |reason: &NoSignal| trains_despite(*reason, &config);
         let streak = without_signal.rsplit(has_signal).next().unwrap_or_default();
         Self {
             steps_without_signal: streak.len() as u64,

@@ -254,6 +254,21 @@ fn at_its_limit_a_run_ends_at_once_unless_work_is_under_way() {
 }
 
 #[test]
+fn truncated_completions_teach_with_a_teacher_unless_they_are_masked() {
+    let ends = |settings: &[&str]| {
+        let mut run = Run::with_settings(settings);
+        run.step(NoSignal::CutOff);
+        !run.step(NoSignal::CutOff).is_empty()
+    };
+
+    let teacher = "teacher.source=hf:a/c";
+    assert!(ends(&[]));
+    assert!(!ends(&[teacher]));
+    assert!(!ends(&["algorithm.advantage_path=advantage.py"]));
+    assert!(ends(&[teacher, "algorithm.mask_truncated=true"]));
+}
+
+#[test]
 fn a_short_run_without_any_score_fails() {
     let last_decisions = |limit: u64, first: NoSignal| {
         let limit = format!("run.max_steps_without_signal={limit}");
