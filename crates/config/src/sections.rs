@@ -810,8 +810,18 @@ section! {
         /// data.system_prompt. The policy learns to follow its instructions, hints or examples
         /// without seeing them. A prompt that has its own system message keeps it.
         system_prompt: Option<String> = None;
-        /// Weight of distillation. The teacher's log-prob minus the policy's, times this weight, is
-        /// added to each token's advantage.
+        /// Minimise a divergence between the next-token distributions, over the teacher's `top_k`
+        /// likeliest tokens and the remaining probability. Unset: only the sampled token is compared,
+        /// which learns less from each completion.
+        #[unit = "tokens"]
+        #[range = 1..]
+        top_k: Option<u32> = None;
+        /// The divergence of top_k, as in TRL's `DistillationConfig`: 0 is the forward KL, 1 the reverse
+        /// KL, and a value between them the generalised Jensen-Shannon divergence. Unset: 1.
+        #[range = 0.0..=1.0]
+        beta: Option<f64> = None;
+        /// Weight of distillation. With top_k, it multiplies the divergence in the loss. Otherwise the
+        /// teacher's log-prob minus the policy's, times this weight, is added to each token's advantage.
         #[range = positive_to(1e3)]
         weight: f64 = 1.0;
     }
