@@ -7,7 +7,7 @@ use tina_config_schema::ConfigReader;
 use tina_model_files::Dtype;
 use tina_reward::{Reward, RewardKind};
 
-use super::{ExampleSource, RunConfig, rewards, rules::MAX_PROMPTS};
+use super::{ExampleSource, RunConfig, distillation, rewards, rules::MAX_PROMPTS};
 
 /// The maximum number of completions in one step.
 const MAX_COMPLETIONS: u64 = 1 << 24;
@@ -62,6 +62,7 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
     check_advantage_function(config, reader);
     check_sft(config, reader);
     check_teacher(config, reader);
+    distillation::check_group_size(config, reader);
     let is_paid = |reward: &Reward| match &reward.kind {
         RewardKind::LlmJudge(judge) => judge.input_price > 0.0 || judge.output_price > 0.0,
         _ => false,

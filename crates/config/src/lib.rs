@@ -18,7 +18,7 @@
 //!   `choices`: who chose each setting.
 //! - `limit`: the limits of time and cost. `live`: the keys that may change in a running job.
 //! - `unset`: keys that `{ unset = true }` returns to their defaults.
-//! - `warnings`: settings that are valid, but have no useful effect.
+//! - `warnings`: settings that are valid, but have no useful effect. `distillation`: runs without a reward signal.
 //! - `aliases`: the older names of sections and keys. `run_reference`: the syntax `RUN@ADAPTER`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
@@ -34,6 +34,7 @@ mod conversions;
 mod derived;
 mod device_overrides;
 mod differences;
+mod distillation;
 mod escapes;
 mod files;
 mod foreign;

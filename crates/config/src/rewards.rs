@@ -152,7 +152,10 @@ pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
         reader.error_at("reward.0.weight", message);
     }
     let has_spread = |reward: &Reward| reward.weight != 0.0 && !reward.kind.rule().is_relative();
-    if config.algorithm.max_resamples > 0 && !rewards.iter().any(has_spread) {
+    if config.algorithm.max_resamples > 0 && config.is_pure_distillation() {
+        let message = "replaces groups with equal rewards, but the teacher gives a signal on all of them; set it to 0";
+        reader.error_at("algorithm.max_resamples", message);
+    } else if config.algorithm.max_resamples > 0 && !rewards.iter().any(has_spread) {
         let message = "needs a reward that scores each completion on its own; group-relative rewards are computed too late for resampling";
         reader.error_at("algorithm.max_resamples", message);
     }

@@ -627,11 +627,12 @@ section! {
         #[unit = "prompts"]
         #[range = 1..=MAX_PROMPTS]
         prompts_per_step: u32 = 8;
-        /// Completions per prompt, i.e. the group size (the paper: 4).
+        /// Completions per prompt, i.e. the group size (the paper: 4). It must be 2 or more, except in pure
+        /// distillation, which has a teacher and no reward with a weight.
         #[change = Fork(Samples)]
         #[reload = Nobody]
         #[unit = "completions"]
-        #[range = 2.., "advantages compare the completions of a group"]
+        #[range = 1..]
         completions_per_prompt: u32 = 8;
         /// The ratio of new to old probability is clipped below at 1 - clip_low. Unset: the loss's default.
         #[range = 0.0..=1.0]

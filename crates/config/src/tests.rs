@@ -191,7 +191,7 @@ fn an_unknown_key_names_file_line_and_the_nearest() {
 #[test]
 fn all_problems_are_told_at_once_and_in_order() {
     let text = SMALL.replace("steps = 30", "steps = \"30\"\nseed = -1")
-        + "\n[algorithm]\ncompletions_per_prompt = 1\nprompts_per_step = 0";
+        + "\n[algorithm]\ncompletions_per_prompt = 0\nprompts_per_step = 0";
     let errors = parse(
         &text,
         &["learner.lr=fast", "sampling.temperature=0", "lora.rank"],
@@ -200,7 +200,7 @@ fn all_problems_are_told_at_once_and_in_order() {
     let starts = [
         "c.toml:4:9: run.steps: expected a non-negative integer, found text (\"30\")",
         "c.toml:5:8: run.seed: expected a non-negative integer, found -1",
-        "c.toml:17:1: algorithm.completions_per_prompt: must be 2 or more",
+        "c.toml:17:1: algorithm.completions_per_prompt: must be 1 or more",
         "c.toml:18:1: algorithm.prompts_per_step: must be between 1 and 1048576",
         "--set learner.lr=fast: learner.lr: expected a number, found text (\"fast\")",
         "--set sampling.temperature=0: sampling.temperature: must be above 0",

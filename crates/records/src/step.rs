@@ -77,12 +77,16 @@ fn add_batch(
     config: &RunConfig,
 ) {
     let comparison = Comparison::new(config);
-    let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
-    let without_signal = share(batch.iter().map(is_alike));
-    record
-        .metrics
-        .set(Metric::GroupsWithoutSignal, without_signal);
-    record.no_signal = no_signal(batch, &comparison, config.algorithm.mask_truncated);
+    if config.is_pure_distillation() {
+        record.no_signal = no_teacher_signal(batch, config);
+    } else {
+        let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
+        let without_signal = share(batch.iter().map(is_alike));
+        record
+            .metrics
+            .set(Metric::GroupsWithoutSignal, without_signal);
+        record.no_signal = no_signal(batch, &comparison, config.algorithm.mask_truncated);
+    }
     record.workers = worker_shares(batch.iter().flatten());
 
     let with_prompts = prompts
@@ -223,6 +227,18 @@ fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) ->
         NoSignal::NotJudged
     } else {
         NoSignal::Alike
+    }
+}
+
+/// In pure distillation, every completion in the loss gives a signal, whatever its reward is.
+fn no_teacher_signal(groups: &[Group], config: &RunConfig) -> NoSignal {
+    let is_masked = |one: &Arc<Completion>| config.algorithm.mask_truncated && one.is_truncated();
+    if groups.is_empty() || !scored_completions(groups).all(is_masked) {
+        NoSignal::Unspecified
+    } else if scored_completions(groups).next().is_none() {
+        NoSignal::NotJudged
+    } else {
+        NoSignal::CutOff
     }
 }
 
