@@ -9,7 +9,7 @@ use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
 
 use tina_base::late_warnings;
 use tina_model::{Adapter, ModelError};
-use tina_trainer::{TrainError, Trainer, TrainingSequence};
+use tina_trainer::{FrozenModel, TrainError, Trainer, TrainingSequence};
 use tracing::warn;
 
 use crate::{batch::Batch, error::LearnerError, settings::TrainSettings};
@@ -232,7 +232,11 @@ fn score(
     sequences: &[TrainingSequence],
 ) -> Result<Vec<Arc<[f32]>>, TrainError> {
     trainer.options.progress.begin(sequences.len());
-    let output = trainer.forward_as(trainer.decoder(), Some(adapter), sequences)?;
+    let model = FrozenModel::Other {
+        decoder: trainer.decoder(),
+        adapter: Some(adapter),
+    };
+    let output = trainer.frozen_log_probs(model, None, sequences)?;
     Ok(output.logprobs)
 }
 

@@ -15,7 +15,9 @@ use tina_model::Dropout;
 use tina_proto::v1::{LogprobsApart, PolicyVersion, StepResult};
 use tina_trainer::{
     ForwardOutput, Loss, Optimizer, Progress, Snapshot, TrainError, TrainingSequence,
-    advantage::advantages, loss::LossStats, ranks::RankAdapter,
+    advantage::advantages,
+    loss::{Distillation, LossStats},
+    ranks::RankAdapter,
 };
 use tracing::{debug, warn};
 
@@ -181,7 +183,7 @@ impl LearnerRun {
     fn grpo_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
         let reference = self.reference_adapter()?;
         let train = &self.model.settings.train;
-        let loss = Loss {
+        let mut loss = Loss {
             is_on_policy: batch.staleness_max() == 0,
             ..train.loss
         };
@@ -195,6 +197,7 @@ impl LearnerRun {
 
         let (advantages, mut sequences) =
             self.assign_advantages(&trained, reference.as_ref(), &mut metrics)?;
+        loss.distillation = self.apply_teacher(&mut sequences, &mut metrics)?;
 
         let subsample = match train.algorithm.kl_subsample {
             Some(share) if loss.kl.in_loss() => Some(KlSubsample::apply(
@@ -263,18 +266,32 @@ impl LearnerRun {
             advantages(&rewards.by_group, train.advantage)
         };
         debug!(?advantages, "advantages of the batch, by group");
-        let mut sequences = weighted_sequences(batch, train, &advantages);
-
-        // On-policy distillation adds a per-token term to the advantages.
-        if let Some(teacher) = &self.model.teacher {
-            let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, &mut sequences)?;
-            // The coordinator would reject a NaN, whose step is merely skipped.
-            if count_weighted(&sequences) > 0 && kl.is_finite() {
-                metrics.set(Metric::TeacherKl, kl);
-            }
-            add_cost(metrics, &cost);
-        }
+        let sequences = weighted_sequences(batch, train, &advantages);
         Ok((advantages, sequences))
+    }
+
+    /// Runs the teacher, if there is one. It either adds to the advantages, or returns a term of the loss.
+    fn apply_teacher(
+        &self,
+        sequences: &mut [TrainingSequence],
+        metrics: &mut Metrics,
+    ) -> Result<Option<Distillation>, LearnerError> {
+        let Some(teacher) = &self.model.teacher else {
+            return Ok(None);
+        };
+        if let Some(k) = teacher.top_k() {
+            let (distillation, cost) = teacher.add_top_k(&self.trainer, k, sequences)?;
+            add_cost(metrics, &cost);
+            return Ok(Some(distillation));
+        }
+
+        let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, sequences)?;
+        // The coordinator would reject a NaN, whose step is merely skipped.
+        if count_weighted(sequences) > 0 && kl.is_finite() {
+            metrics.set(Metric::TeacherKl, kl);
+        }
+        add_cost(metrics, &cost);
+        Ok(None)
     }
 
     /// Fails if the workers' log-probs show that they haven't sampled from the policy.

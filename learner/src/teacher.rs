@@ -1,17 +1,19 @@
-//! On-policy distillation (`[teacher]`). The teacher scores the tokens that the policy sampled, and
-//! the difference between their log-probs is added to each token's advantage.
+//! On-policy distillation (`[teacher]`). The teacher reads the completions that the policy sampled.
+//!
+//! With `teacher.top_k`, the loss gets the divergence from the teacher's distribution at each position.
+//! Otherwise, the difference between both log-probs of the sampled token is added to its advantage.
 
-use std::{path::Path, sync::Arc};
+mod server;
+
+use std::{mem, path::Path, sync::Arc};
 
 use tina_base::device::DeviceName;
 use tina_config::TeacherSection;
 use tina_http_client::openai::OpenAiServer;
-use tina_model::{
-    Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, ModelSource,
-    kernels::operations,
-};
+use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, ModelSource};
 use tina_trainer::{
-    ForwardOutput, TrainError, Trainer, TrainingSequence,
+    ForwardOutput, FrozenModel, TrainError, Trainer, TrainingSequence,
+    loss::{Distillation, TeacherLogProbs},
     ranks::{AdapterRole, RankAdapter},
 };
 
@@ -26,8 +28,8 @@ use crate::{
 /// nearly impossible would dominate the gradient.
 const MAX_DIFFERENCE: f32 = 10.0;
 
-/// The batch size of requests to a teacher server. It is small so that responses arrive quickly.
-const TEXTS_PER_REQUEST: usize = 16;
+/// `teacher.beta` defaults to the reverse KL, as in TRL.
+const DEFAULT_BETA: f64 = 1.0;
 
 /// The settings of the teacher model for on-policy distillation.
 #[derive(Clone, Debug, PartialEq)]
@@ -80,24 +82,46 @@ pub struct Teacher {
 /// Where the teacher runs.
 #[derive(Debug)]
 enum Backend {
+    Local(LocalModel),
+    Server(OpenAiServer),
+}
+
+#[derive(Debug)]
+enum LocalModel {
     /// The run's base model, which every data-parallel rank has.
-    BaseModel {
-        adapter: Option<RankAdapter>,
-    },
+    Base { adapter: Option<RankAdapter> },
     /// Another model (`teacher.source`), which only rank 0 loads.
-    OtherModel {
+    Other {
         decoder: Arc<Decoder>,
         adapter: Option<Adapter>,
     },
-    Server(OpenAiServer),
+}
+
+impl LocalModel {
+    fn log_probs(
+        &self,
+        trainer: &Trainer,
+        top_k: Option<usize>,
+        sequences: &[TrainingSequence],
+    ) -> Result<ForwardOutput, TrainError> {
+        let model = match self {
+            Self::Base { adapter } => FrozenModel::Base(adapter.as_ref()),
+            Self::Other { decoder, adapter } => FrozenModel::Other {
+                decoder,
+                adapter: adapter.as_ref(),
+            },
+        };
+        begin_progress(trainer, sequences);
+        trainer.frozen_log_probs(model, top_k, sequences)
+    }
 }
 
 impl Teacher {
     /// Returns the teacher's model, if it has loaded one besides the policy's.
     pub(crate) fn own_model(&self) -> Option<&Decoder> {
         match &self.backend {
-            Backend::OtherModel { decoder, .. } => Some(decoder),
-            Backend::BaseModel { .. } | Backend::Server(_) => None,
+            Backend::Local(LocalModel::Other { decoder, .. }) => Some(decoder),
+            Backend::Local(LocalModel::Base { .. }) | Backend::Server(_) => None,
         }
     }
 
@@ -132,7 +156,7 @@ impl Teacher {
     ) -> Result<Self, LearnerError> {
         let section = &settings.section;
         let backend = match &section.url {
-            None => Self::load_local(settings, model, device)?,
+            None => Backend::Local(Self::load_local(settings, model, device)?),
             Some(url) => {
                 let name = section.model.as_deref();
                 let key = section.key_env.as_deref();
@@ -150,7 +174,7 @@ impl Teacher {
         settings: &TeacherSettings,
         model: &LearnerModel,
         device: DeviceName,
-    ) -> Result<Backend, LearnerError> {
+    ) -> Result<LocalModel, LearnerError> {
         let section = &settings.section;
         let decoder = match &section.source {
             None => model.decoder.clone(),
@@ -180,10 +204,56 @@ impl Teacher {
             None => None,
         };
         if section.source.is_some() {
-            return Ok(Backend::OtherModel { decoder, adapter });
+            return Ok(LocalModel::Other { decoder, adapter });
         }
         let adapter = adapter.map(for_ranks).transpose()?;
-        Ok(Backend::BaseModel { adapter })
+        Ok(LocalModel::Base { adapter })
+    }
+
+    /// Returns `teacher.top_k`. Without it, only the sampled tokens are compared.
+    pub(crate) fn top_k(&self) -> Option<usize> {
+        self.settings.section.top_k.map(|k| k as usize)
+    }
+
+    /// Stores the teacher's top `k` tokens in the sequences. Returns the term of the loss that compares
+    /// the policy with them, and the cost of the teacher's forward passes.
+    ///
+    /// The term is a mean over all tokens, as in TRL, however the RL loss is aggregated.
+    pub(crate) fn add_top_k(
+        &self,
+        trainer: &Trainer,
+        k: usize,
+        sequences: &mut [TrainingSequence],
+    ) -> Result<(Distillation, ForwardOutput), LearnerError> {
+        let inputs = self.settings.sequences(sequences);
+        let mut cost = ForwardOutput::default();
+        let top_k = match &self.backend {
+            Backend::Local(model) => {
+                cost = model.log_probs(trainer, Some(k), &inputs)?;
+                mem::take(&mut cost.top_k)
+            }
+            Backend::Server(server) => server::top_k(server, trainer, k, &inputs)?,
+        };
+
+        let mut tokens = 0;
+        for (sequence, top_k) in sequences.iter_mut().zip(top_k) {
+            if sequence.has_zero_weight() {
+                continue;
+            }
+            let temperature = match &self.backend {
+                Backend::Local(_) => sequence.distribution.scored().temperature,
+                Backend::Server(_) => 1.0,
+            };
+            sequence.teacher = Some(Arc::new(TeacherLogProbs { top_k, temperature }));
+            tokens += sequence.target_count();
+        }
+
+        let section = &self.settings.section;
+        let distillation = Distillation {
+            beta: section.beta.unwrap_or(DEFAULT_BETA),
+            token_weight: section.weight / tokens.max(1) as f64,
+        };
+        Ok((distillation, cost))
     }
 
     /// Adds `weight * (log p_teacher - log p_policy)` to the advantage of each token. This happens
@@ -204,14 +274,8 @@ impl Teacher {
         let mut cost = ForwardOutput::default();
 
         let teacher_logprobs = match &self.backend {
-            Backend::BaseModel { adapter } => {
-                begin_progress(trainer, sequences);
-                cost = trainer.log_probs(adapter.as_ref(), &inputs)?;
-                cost.logprobs.clone()
-            }
-            Backend::OtherModel { decoder, adapter } => {
-                begin_progress(trainer, sequences);
-                cost = trainer.forward_as(decoder, adapter.as_ref(), &inputs)?;
+            Backend::Local(model) => {
+                cost = model.log_probs(trainer, None, &inputs)?;
                 cost.logprobs.clone()
             }
             Backend::Server(server) => {
@@ -223,7 +287,7 @@ impl Teacher {
                     cost = forward_full(trainer, sequences)?;
                     policy_logprobs = cost.logprobs.clone();
                 }
-                server_logprobs(server, trainer, &inputs)?
+                server::logprobs(server, trainer, &inputs)?
             }
         };
 
@@ -287,153 +351,5 @@ fn forward_full(
     trainer.log_probs(Some(&trainer.policy()?), &full)
 }
 
-/// Requests the teacher's log-probs for the trained tokens of each sequence from a server.
-fn server_logprobs(
-    server: &OpenAiServer,
-    trainer: &Trainer,
-    sequences: &[TrainingSequence],
-) -> Result<Vec<Arc<[f32]>>, LearnerError> {
-    begin_progress(trainer, sequences);
-    let mut logprobs = vec![Arc::default(); sequences.len()];
-    let computed: Vec<usize> = (0..sequences.len())
-        .filter(|index| !sequences[*index].has_zero_weight())
-        .collect();
-
-    for indices in computed.chunks(TEXTS_PER_REQUEST) {
-        if trainer.options.progress.is_cancelled() {
-            return Err(TrainError::Cancelled.into());
-        }
-
-        let texts: Vec<Vec<u32>> = indices
-            .iter()
-            .map(|index| &sequences[*index])
-            .map(|sequence| [&*sequence.prompt, &*sequence.tokens].concat())
-            .collect();
-        for (index, scored) in indices.iter().zip(server.score(&texts)?) {
-            let sequence = &sequences[*index];
-            let completion = scored.logprobs.into_iter().skip(sequence.prompt.len());
-            logprobs[*index] = completion
-                .take(sequence.tokens.len())
-                .enumerate()
-                .filter(|(position, _)| sequence.is_trained(*position))
-                .filter_map(|(_, logprob)| logprob)
-                .collect();
-        }
-
-        trainer.options.progress.add(indices.len());
-        // A colocated worker is paused meanwhile, and would otherwise be taken for stuck.
-        operations::record();
-    }
-    Ok(logprobs)
-}
-
 #[cfg(test)]
-mod tests {
-    use tina_trainer::Progress;
-
-    use super::*;
-    use crate::testing::{batch, config, decoder, log_probs, nonzero_adapter, settings, trainer};
-
-    /// Builds a run whose teacher is the base model with `adapter`. All rewards in the batch are
-    /// equal, so the only learning signal comes from the teacher.
-    fn run_with_teacher(
-        adapter: Option<Adapter>,
-        weight: f64,
-    ) -> (crate::LearnerRun, crate::batch::Batch) {
-        let teacher = TeacherSettings {
-            section: TeacherSection {
-                weight,
-                ..config().teacher
-            },
-            policy_prefix: Vec::new(),
-            teacher_prefix: Vec::new(),
-        };
-        let mut train = settings();
-        train.learner.weight_decay = 0.0;
-        train.teacher = Some(teacher.clone());
-        let mut run = trainer(train);
-        run.model.teacher = Some(Arc::new(Teacher {
-            backend: Backend::BaseModel {
-                adapter: adapter.map(|adapter| for_ranks(adapter).unwrap()),
-            },
-            settings: teacher,
-        }));
-        let mut batch = batch(&decoder(), run.trainer.adapter(), &run.version);
-        for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
-            sample.reward = Some(1.0);
-        }
-        (run, batch)
-    }
-
-    #[test]
-    fn a_policy_that_is_its_own_teacher_learns_nothing() {
-        let (mut run, batch) = run_with_teacher(None, 1.0);
-        let before = run.trainer.adapter_file().unwrap();
-        let result = run.step(&batch, &Progress::default()).unwrap();
-        let metrics = result.metrics.unwrap();
-        assert_eq!((metrics.grad_norm, metrics.teacher_kl), (0.0, 0.0));
-        assert!(metrics.tokens_trained > 0, "the teacher scored no tokens");
-        assert_eq!(run.trainer.adapter_file().unwrap(), before);
-    }
-
-    #[test]
-    fn the_policy_comes_closer_to_its_teacher() {
-        let teacher = nonzero_adapter(trainer(settings()).trainer.adapter());
-        let (mut run, mut batch) = run_with_teacher(Some(teacher), 1.0);
-        let mut step = || {
-            let result = run.step(&batch, &Progress::default()).unwrap();
-            // The same samples are trained on again, so they are one version older.
-            for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
-                sample.staleness.max += 1;
-            }
-            result.metrics.unwrap().loss
-        };
-        let first = step();
-        assert!((0..5).all(|_| step() < first), "the loss doesn't fall");
-    }
-
-    #[test]
-    fn an_advantage_grows_by_the_weighted_difference_of_the_log_probs() {
-        let teacher = nonzero_adapter(trainer(settings()).trainer.adapter());
-        let (run, batch) = run_with_teacher(Some(teacher.clone()), 0.5);
-        let mut sequences: Vec<TrainingSequence> = batch
-            .samples()
-            .flat_map(|sample| sample.sequences.clone())
-            .collect();
-        sequences[0].weight = 0.0.into();
-        for sequence in &mut sequences {
-            sequence.advantage = 0.25.into();
-        }
-        let given = sequences.clone();
-        let own = run.model.teacher.clone().unwrap();
-        own.add_distillation_advantages(&run.trainer, &mut sequences)
-            .unwrap();
-        assert_eq!(sequences[0], given[0], "left out");
-        for (sequence, given) in sequences.iter().zip(&given).skip(1) {
-            let (prompt, tokens) = (&given.prompt, &given.tokens);
-            let adapter = Some(&teacher);
-            let expected = log_probs(&decoder(), adapter, prompt, tokens, &given.distribution);
-            let expected = expected.iter().zip(given.logprobs.iter());
-            let expected: Vec<f32> = expected
-                .map(|(teacher, policy)| (0.25 + 0.5 * f64::from(teacher - policy)) as f32)
-                .collect();
-            assert_eq!(sequence.advantage, expected.into());
-        }
-    }
-
-    #[test]
-    fn the_teacher_reads_its_own_system_message_in_place_of_the_policy_s() {
-        let (run, _) = run_with_teacher(None, 1.0);
-        let mut settings = run.model.settings.train.teacher.unwrap();
-        settings.policy_prefix = vec![1, 2];
-        settings.teacher_prefix = vec![1, 7, 8, 9];
-        let shared: Arc<[u32]> = vec![1, 2, 3].into();
-        let prompts = [shared.clone(), shared, vec![5, 2, 3].into()];
-        let given = prompts.map(|prompt| TrainingSequence::new(prompt, vec![4]));
-        let read = settings.sequences(&given);
-        assert_eq!(*read[0].prompt, [1, 7, 8, 9, 3]);
-        assert!(Arc::ptr_eq(&read[0].prompt, &read[1].prompt));
-        assert_eq!(*read[2].prompt, [5, 2, 3]);
-        assert_eq!(read[0].tokens, given[0].tokens);
-    }
-}
+mod tests;

@@ -178,6 +178,12 @@ fn check_teacher_top_k(config: &RunConfig, reader: &mut ConfigReader) {
     }
 
     let algorithm = &config.algorithm;
+    if algorithm.kl_subsample.is_some() {
+        let message =
+            "saves nothing with teacher.top_k, which trains on every completion; remove it";
+        reader.error_at("algorithm.kl_subsample", message);
+    }
+
     let completion_tokens = if config.has_environment() {
         config.environment.max_tokens
     } else {

@@ -6,12 +6,16 @@
 //! tokens are renormalized.
 
 mod allowed;
+mod top_k;
 
 use std::cell::RefCell;
 
 use half::bf16;
 
-pub use self::allowed::AllowedTokens;
+pub use self::{
+    allowed::AllowedTokens,
+    top_k::{MIN_LOGPROB, TopKClasses, likeliest_tokens},
+};
 use crate::{
     elementwise::scaled_to_bf16,
     math::{self, CHUNK, ExpSum},
@@ -104,7 +108,7 @@ pub struct SamplingScratch {
     exps: Vec<f32>,
     sums: Vec<f64>,
     kept: Vec<u32>,
-    /// A copy of a row's logits with the token mask applied.
+    /// A copy of a row's logits with the token mask applied, or a part of their gradient.
     masked_logits: Vec<f32>,
 }
 

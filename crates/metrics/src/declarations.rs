@@ -284,8 +284,9 @@ declare_metrics! {
         listed_with: Metric::EntropyCoef,
     }
 
-    /// The estimated KL divergence from the teacher: the mean log-prob of the sampled tokens under
-    /// the policy, minus that under the teacher. It is unmeasured without a teacher.
+    /// The divergence from the teacher, as a mean over tokens. With `teacher.top_k`, it is the one that
+    /// `teacher.beta` chooses. Otherwise it is an estimate of the reverse KL: the sampled token's log-prob
+    /// under the policy, minus that under the teacher. It is unmeasured without a teacher.
     TeacherKl("learner.teacher_kl", NatsPerToken, Finite, Divergence) {
         title: "KL from the teacher",
         log: "teacher KL",

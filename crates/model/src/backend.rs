@@ -15,7 +15,7 @@ use tina_model_files::{LoraConfig, ModelConfig, ModelError, Result};
 
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, Gradients, KvCache, NextToken,
-    PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
+    PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb, TopK, TopKRequest,
     decoder::{PassResult, SamplingPass},
     kv::PassStates,
     training::{LayersToSave, PredictGrads},
@@ -84,6 +84,12 @@ pub(crate) trait Backend: Any + Debug + Send + Sync {
         dist: &Distribution,
         predict: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>>;
+    /// See [`Decoder::top_k_log_probs`].
+    fn top_k_log_probs(
+        &self,
+        saved: &mut dyn Any,
+        request: &TopKRequest<'_>,
+    ) -> Result<(Vec<TokenLogProb>, TopK)>;
     /// See [`Decoder::early_backward_time`].
     fn early_backward_time(&self, _saved: &dyn Any) -> Duration {
         Duration::ZERO

@@ -43,6 +43,7 @@ mod rotary;
 mod sampling_check;
 mod shared;
 mod step_memory;
+mod top_k;
 mod torch;
 mod training;
 mod updates;
@@ -100,6 +101,7 @@ pub use tina_model_files::{
         blocks::{Bits, BlockFormat, Blocks},
     },
 };
+pub use top_k::{TopK, TopKRequest};
 pub use torch::torch_self_test;
 pub use training::{ForwardOptions, PredictGrads, SavePolicy, SavedActivations};
 pub use updates::{SamplingPause, Updates};

@@ -66,8 +66,8 @@ pub struct ForwardOptions {
 pub struct SavedActivations {
     rows: usize,
     requires_grad: bool,
-    /// The number of targets in the last call of [`Decoder::log_probs`].
-    targets: Option<usize>,
+    /// The number of log-probs that were last computed, each of which needs a derivative.
+    pub(crate) logprobs: Option<usize>,
     pub(crate) backend: Box<dyn Any + Send>,
 }
 
@@ -103,7 +103,7 @@ impl Decoder {
         Ok(SavedActivations {
             rows: rows.len(),
             requires_grad: keep.is_some() && adapter.is_some(),
-            targets: None,
+            logprobs: None,
             backend: self.backend.forward(rows, adapter, options.dropout, keep)?,
         })
     }
@@ -145,6 +145,15 @@ impl Decoder {
         dist: &Distribution,
         predict: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>> {
+        self.check_targets(saved, targets)?;
+        let found = self
+            .backend
+            .log_probs(&mut *saved.backend, targets, allowed, dist, predict)?;
+        saved.logprobs = Some(targets.len());
+        Ok(found)
+    }
+
+    pub(crate) fn check_targets(&self, saved: &SavedActivations, targets: &[Target]) -> Result<()> {
         if let Some(target) = targets.iter().find(|t| t.row as usize >= saved.rows) {
             return Err(ModelError::OutOfRange(format!(
                 "a target refers to row {}, but the pass has {} rows",
@@ -152,12 +161,7 @@ impl Decoder {
             )));
         }
         let tokens: Vec<u32> = targets.iter().map(|t| t.token).collect();
-        self.check_tokens(&tokens, &[])?;
-        let found = self
-            .backend
-            .log_probs(&mut *saved.backend, targets, allowed, dist, predict)?;
-        saved.targets = Some(targets.len());
-        Ok(found)
+        self.check_tokens(&tokens, &[])
     }
 
     /// The part of the last [`Decoder::log_probs_before_backward`] that belongs to the backward pass.
@@ -267,7 +271,7 @@ impl Decoder {
 
 impl SavedActivations {
     fn check_scored(&self, logprob_grads: &[f32]) -> Result<()> {
-        let problem = match self.targets {
+        let problem = match self.logprobs {
             _ if !self.requires_grad => {
                 "a backward pass needs a forward pass that saved its activations".to_owned()
             }

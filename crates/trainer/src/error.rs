@@ -59,6 +59,10 @@ pub enum TrainError {
     MissingMicroBatch(usize),
     #[error("the loss can't be computed without the policy's adapter")]
     NoPolicyAdapter,
+    #[error(
+        "distillation needs the teacher's log-probs of all sequences, with one k and temperature"
+    )]
+    NoTeacherLogProbs,
 }
 
 /// A sequence has inconsistent fields, or exceeds the [limits](crate::SequenceLimits) of the run.
@@ -80,6 +84,8 @@ pub enum SequenceError {
         found: usize,
         targets: usize,
     },
+    #[error("the teacher's log-probs don't fit the {targets} tokens to predict")]
+    TeacherLogProbs { targets: usize },
     #[error("its prompt is empty")]
     EmptyPrompt,
     #[error("prompt: {0}")]

@@ -65,5 +65,7 @@ pub use self::{
     optimizer::Optimizer,
     progress::Progress,
     sequence::{ConstrainedSpan, PerToken, SequenceLimits, TrainingSequence},
-    trainer::{ForwardOutput, OptimizerState, SavedTrainer, Snapshot, Trainer, TrainerOptions},
+    trainer::{
+        ForwardOutput, FrozenModel, OptimizerState, SavedTrainer, Snapshot, Trainer, TrainerOptions,
+    },
 };

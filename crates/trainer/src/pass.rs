@@ -3,15 +3,20 @@
 //! A [`Pass`] holds everything that its gradient depends on, apart from the model, the adapter and
 //! the loss. Any rank that has those computes a bit-identical gradient.
 
-use std::{collections::HashMap, time::Instant};
+mod packed;
+mod top_k;
+
+use std::time::Instant;
 
 use tina_grammar::GrammarCompiler;
 use tina_model::{
-    Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, PackedRows,
-    PassShape, PredictGrads, SavePolicy, SavedActivations, Target, TokenLogProb,
+    Adapter, Decoder, Distribution, Dropout, ForwardOptions, Gradients, PassShape, PredictGrads,
+    SavePolicy, SavedActivations, TokenLogProb, TopK,
 };
 use tracing::warn;
 
+use self::packed::PackedPass;
+pub(crate) use self::top_k::teacher_top_k;
 use crate::{
     TrainError, TrainingSequence,
     loss::{Loss, LossStats, Objective},
@@ -48,6 +53,8 @@ pub struct PassOutcome {
     pub logprobs: Vec<f32>,
     /// Log-probs under the reference model, if they had to be computed.
     pub base_logprobs: Option<Vec<f32>>,
+    /// The top tokens at each target, if they were asked for.
+    pub top_k: Option<TopK>,
     /// Time of the forward pass and the loss.
     pub seconds_forward: f64,
     pub seconds_backward: f64,
@@ -321,6 +328,40 @@ impl PassComputer<'_> {
             dropout: self.dropout,
         };
         let base = outcome.base_logprobs.as_deref();
+        let mut tape = (self.decoder).forward(&packed.rows, Some(self.adapter), &options)?;
+        let (scored, class_grads) = match &self.loss.distillation {
+            Some(term) => top_k::distill(
+                term,
+                self.decoder,
+                &mut tape,
+                pass,
+                packed,
+                &mut outcome.stats,
+            )?,
+            None => (self.score(&mut tape, pass, packed, base)?, Vec::new()),
+        };
+
+        outcome.rows += rows;
+        let entropies = packed.places.iter().map(|at| scored[*at].entropy);
+        outcome.entropy = entropies.map(f64::from).sum();
+        outcome.logprobs = packed.log_probs(&scored);
+        let mut logprob_grads =
+            self.logprob_grads(pass, packed, &outcome.logprobs, base, &mut outcome.stats);
+        logprob_grads.extend(class_grads);
+
+        outcome.seconds_backward = self.decoder.early_backward_time(&tape).as_secs_f64();
+        outcome.seconds_forward = started.elapsed().as_secs_f64() - outcome.seconds_backward;
+        Ok((tape, logprob_grads, outcome))
+    }
+
+    /// Computes the targets' log-probs, and predicts their gradients meanwhile if that is possible.
+    fn score(
+        &self,
+        tape: &mut SavedActivations,
+        pass: &Pass,
+        packed: &PackedPass,
+        base: Option<&[f32]>,
+    ) -> Result<Vec<TokenLogProb>, TrainError> {
         // Log-probs that aren't known yet are filled with 0. They don't affect the gradients of
         // earlier tokens.
         let predict = |so_far: &[TokenLogProb]| {
@@ -332,25 +373,13 @@ impl PassComputer<'_> {
         let predict = self
             .can_predict_grads(pass)
             .then_some(&predict as PredictGrads<'_>);
-        let mut tape = (self.decoder).forward(&packed.rows, Some(self.adapter), &options)?;
-        let scored = self.decoder.log_probs_before_backward(
-            &mut tape,
+        Ok(self.decoder.log_probs_before_backward(
+            tape,
             &packed.targets,
             &packed.allowed,
             &packed.distribution,
             predict,
-        )?;
-
-        outcome.rows += rows;
-        let entropies = packed.places.iter().map(|at| scored[*at].entropy);
-        outcome.entropy = entropies.map(f64::from).sum();
-        outcome.logprobs = packed.log_probs(&scored);
-        let logprob_grads =
-            self.logprob_grads(pass, packed, &outcome.logprobs, base, &mut outcome.stats);
-
-        outcome.seconds_backward = self.decoder.early_backward_time(&tape).as_secs_f64();
-        outcome.seconds_forward = started.elapsed().as_secs_f64() - outcome.seconds_backward;
-        Ok((tape, logprob_grads, outcome))
+        )?)
     }
 
     /// Whether a target's gradient is usually known as soon as its log-prob is. Gradient filtering
@@ -418,95 +447,6 @@ pub(crate) fn log_probs(
         seconds_forward: started.elapsed().as_secs_f64(),
         ..PassOutcome::default()
     })
-}
-
-/// The packed input tokens of one micro-batch, and the positions that predict its target tokens.
-struct PackedPass {
-    rows: PackedRows,
-    targets: Vec<Target>,
-    /// The tokens that the grammar allowed for each target. The list is empty if nothing was
-    /// constrained.
-    allowed: Vec<AllowedTokens>,
-    /// Maps each sequence's targets to indices in `targets`. Sequences with a shared prefix may
-    /// share targets.
-    places: Vec<usize>,
-    distribution: Distribution,
-}
-
-impl PackedPass {
-    /// Packs the tokens of a micro-batch. If the decoder can branch several sequences from one
-    /// prefix, a prefix that different groups have in common is also computed only once.
-    fn new(
-        pass: &Pass,
-        grammars: Option<&GrammarCompiler>,
-        decoder: &Decoder,
-    ) -> Result<Self, TrainError> {
-        let mut rows = PackedRows::new();
-        let groups = pass.groups.iter();
-        let rows_of_texts: Vec<Vec<u32>> = if decoder.supports_branches() {
-            rows.push_texts(&groups.flat_map(PassGroup::inputs).collect::<Vec<_>>())
-        } else {
-            groups
-                .flat_map(|group| rows.push_with_shared_prefix(&group.inputs(), group.shared))
-                .collect()
-        };
-
-        let mut packed = Self {
-            rows,
-            targets: Vec::new(),
-            allowed: Vec::new(),
-            places: Vec::new(),
-            distribution: pass.distribution(),
-        };
-        let has_grammars = pass
-            .sequences()
-            .any(|sequence| !sequence.grammars.is_empty());
-        let mut known = HashMap::new();
-
-        for (number, (sequence, sequence_rows)) in pass.sequences().zip(&rows_of_texts).enumerate()
-        {
-            let allowed = if has_grammars {
-                sequence.allowed_for_targets(grammars.ok_or(TrainError::NoGrammarCompiler)?)?
-            } else {
-                Vec::new()
-            };
-
-            // Constrained sequences don't share targets, because different grammars give the same
-            // token different probabilities.
-            let grammar = (!sequence.grammars.is_empty()).then_some(number);
-            for (at, target) in sequence.placed_targets().enumerate() {
-                let row = sequence_rows[target.row as usize];
-                let next = packed.targets.len();
-                let place = *known.entry((row, target.token, grammar)).or_insert(next);
-                packed.places.push(place);
-                if place == next {
-                    packed.targets.push(Target { row, ..target });
-                    packed.allowed.extend(allowed.get(at).cloned());
-                }
-            }
-        }
-        Ok(packed)
-    }
-
-    fn log_probs(&self, scored: &[TokenLogProb]) -> Vec<f32> {
-        self.places.iter().map(|at| scored[*at].logprob).collect()
-    }
-
-    /// Runs a forward pass that no backward pass follows, and returns each target's result.
-    fn score(
-        &self,
-        decoder: &Decoder,
-        adapter: Option<&Adapter>,
-    ) -> Result<Vec<TokenLogProb>, TrainError> {
-        let mut tape = decoder.forward(&self.rows, adapter, &ForwardOptions::default())?;
-        let scored = decoder.constrained_log_probs(
-            &mut tape,
-            &self.targets,
-            &self.allowed,
-            &self.distribution,
-        )?;
-        Ok(scored)
-    }
 }
 
 #[cfg(test)]

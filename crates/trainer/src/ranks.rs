@@ -42,7 +42,7 @@ mod f32_bytes;
 mod job;
 
 pub(crate) use computation::PassRunner;
-pub use computation::{Computation, LossSettings, RankModel};
+pub use computation::{Computation, LossSettings, RankModel, TopKSettings};
 pub use error::{JobError, MicroBatchError, ReplyError};
 pub use job::{NodeSum, RankJob, RankReply};
 

@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 use tina_grammar::{Grammar, GrammarCompiler, GrammarError};
 use tina_model::{AllowedTokens, Distribution, Target};
 
-use crate::{SequenceError, UnknownToken};
+use crate::{SequenceError, UnknownToken, loss::TeacherLogProbs};
 
 /// The largest log-prob that is accepted as valid. It is slightly above 0 to allow for rounding
 /// errors.
@@ -53,6 +53,8 @@ pub struct TrainingSequence {
     /// The log-probs under the reference model. With `None`, the base model's are computed if the
     /// loss needs them.
     pub base_logprobs: Option<Arc<[f32]>>,
+    /// The teacher's top tokens at each target, for [`Distillation`](crate::loss::Distillation).
+    pub teacher: Option<Arc<TeacherLogProbs>>,
 }
 
 /// A span of tokens that was sampled with constrained decoding.
@@ -125,6 +127,7 @@ impl TrainingSequence {
             ratio_mask: None,
             start_logprobs: None,
             base_logprobs: None,
+            teacher: None,
         }
     }
 
@@ -150,6 +153,12 @@ impl TrainingSequence {
         let is_outside = |range: &Range<usize>| range.start > range.end || range.end > tokens;
         if self.grammars.iter().any(|span| is_outside(&span.tokens)) {
             return Err(SequenceError::SpanOutside { tokens });
+        }
+
+        if let Some(teacher) = &self.teacher
+            && !teacher.top_k.has_positions(targets)
+        {
+            return Err(SequenceError::TeacherLogProbs { targets });
         }
 
         let logprobs = Some(self.logprobs.len()).filter(|count| *count > 0);

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use candle_core::Tensor;
 use tina_base::digest::{Digest, sha256};
 use tina_grammar::GrammarCompiler;
-use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, Updates};
+use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, TopK, Updates};
 
 use crate::{
     Loss, Optimizer, Progress, TrainError, TrainingSequence,
@@ -15,7 +15,7 @@ use crate::{
     pass::{Pass, PassOutcome},
     ranks::{
         self, AdapterRole, Computation, LossSettings, PassRunner, Peers, RankAdapter, RankModel,
-        SharedRanks,
+        SharedRanks, TopKSettings,
     },
     tree::balance,
 };
@@ -122,6 +122,18 @@ pub struct SavedTrainer {
     pub optimiser: Option<(u64, Vec<u8>)>,
 }
 
+/// A model that only computes log-probs.
+#[derive(Clone, Copy, Debug)]
+pub enum FrozenModel<'a> {
+    /// The trainer's base model, with or without an adapter. All ranks share the work.
+    Base(Option<&'a RankAdapter>),
+    /// A model or an adapter that the other ranks don't have, so this one computes all micro-batches.
+    Other {
+        decoder: &'a Decoder,
+        adapter: Option<&'a Adapter>,
+    },
+}
+
 /// The log-probs, loss statistics and timings of a call to the trainer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ForwardOutput {
@@ -130,6 +142,9 @@ pub struct ForwardOutput {
     pub logprobs: Vec<Arc<[f32]>>,
     /// The log-probs under the reference model, if the loss needed them and they weren't supplied.
     pub base_logprobs: Option<Vec<Arc<[f32]>>>,
+    /// The top tokens at each target of each sequence, if they were asked for. A sequence with weight 0
+    /// has no positions.
+    pub top_k: Vec<TopK>,
     /// The loss and the off-policy statistics, summed over all tokens.
     pub stats: LossStats,
     /// Sum of the entropies over all tokens.
@@ -245,30 +260,46 @@ impl Trainer {
         adapter: Option<&RankAdapter>,
         sequences: &[TrainingSequence],
     ) -> Result<ForwardOutput, TrainError> {
-        let computation = Computation::LogProbs(adapter.map(|adapter| adapter.role));
-        let model = self.model(adapter.map(|adapter| &adapter.adapter));
-        let peers = self.options.ranks.as_ref().map(|ranks| Peers {
-            ranks,
-            adapter: adapter.cloned(),
-        });
-        let (_, output) = self.run(computation, model, peers, sequences)?;
-        Ok(output)
+        self.frozen_log_probs(FrozenModel::Base(adapter), None, sequences)
     }
 
-    /// Log-probs of `sequences` under another model, such as a teacher with the same vocabulary. The
-    /// other ranks don't have that model, so this one computes all micro-batches.
-    pub fn forward_as(
+    /// Log-probs of `sequences` under a model that isn't trained, such as a teacher. With `top_k`, the
+    /// output also has that many of its likeliest tokens at each target, or all if there are fewer.
+    pub fn frozen_log_probs(
         &self,
-        decoder: &Decoder,
-        adapter: Option<&Adapter>,
+        frozen: FrozenModel<'_>,
+        top_k: Option<usize>,
         sequences: &[TrainingSequence],
     ) -> Result<ForwardOutput, TrainError> {
-        let model = RankModel {
-            decoder,
-            ..self.model(adapter)
+        let (model, adapter_role, peers) = match frozen {
+            FrozenModel::Base(adapter) => {
+                let peers = self.options.ranks.as_ref().map(|ranks| Peers {
+                    ranks,
+                    adapter: adapter.cloned(),
+                });
+                let model = self.model(adapter.map(|adapter| &adapter.adapter));
+                (model, adapter.map(|adapter| adapter.role), peers)
+            }
+            FrozenModel::Other { decoder, adapter } => {
+                let model = RankModel {
+                    decoder,
+                    ..self.model(adapter)
+                };
+                // The adapter needs no role, because no job is sent.
+                (model, None, None)
+            }
         };
-        // The adapter needs no role, because no job is sent.
-        let (_, output) = self.run(Computation::LogProbs(None), model, None, sequences)?;
+
+        let vocab_size = self.decoder.config().vocab_size;
+        let computation = match top_k {
+            None => Computation::LogProbs(adapter_role),
+            Some(k) => Computation::TopK(TopKSettings {
+                adapter_role,
+                k: k.min(vocab_size).min(model.decoder.config().vocab_size),
+                vocab_size,
+            }),
+        };
+        let (_, output) = self.run(computation, model, peers, sequences)?;
         Ok(output)
     }
 
@@ -472,6 +503,10 @@ impl ForwardOutput {
                 let range = first..first + sequences[index].target_count();
                 first = range.end;
                 output.logprobs[index] = outcome.logprobs[range.clone()].into();
+                if let Some(top_k) = &outcome.top_k {
+                    output.top_k.resize(sequences.len(), TopK::default());
+                    output.top_k[index] = top_k.select(range.clone());
+                }
                 if let Some(base) = &outcome.base_logprobs {
                     let all = output.base_logprobs.get_or_insert_default();
                     all.resize(sequences.len(), nothing.clone());

@@ -19,6 +19,14 @@ impl AllowedTokens {
         Self(Some(words.into()))
     }
 
+    /// Allows the tokens whose ids are below `count`.
+    pub fn first(count: usize) -> Self {
+        let bits = u32::BITS as usize;
+        let mut words = vec![u32::MAX; count / bits];
+        words.push((1 << (count % bits)) - 1);
+        Self::from_bits(&words)
+    }
+
     pub fn contains(&self, token: u32) -> bool {
         let Some(words) = &self.0 else { return true };
         let word = words.get((token / u32::BITS) as usize);

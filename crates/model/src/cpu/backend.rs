@@ -8,6 +8,7 @@ use super::{CpuActivations, CpuModel, kv::CpuPages, memory};
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, KvCache,
     LoadOptions, NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
+    TopK, TopKRequest,
     backend::{Backend, DeviceData, KvStorage, downcast, downcast_mut, downcast_ref},
     decoder::{PassResult, SamplingPass},
     gradients::LayerGradients,
@@ -161,6 +162,18 @@ impl Backend for CpuModel {
         CpuModel::log_probs(self, saved, targets, allowed, dist, predict)
     }
 
+    fn top_k_log_probs(
+        &self,
+        saved: &mut dyn Any,
+        request: &TopKRequest<'_>,
+    ) -> Result<(Vec<TokenLogProb>, TopK)> {
+        Ok(CpuModel::top_k_log_probs(
+            self,
+            downcast_mut(saved)?,
+            request,
+        ))
+    }
+
     fn early_backward_time(&self, saved: &dyn Any) -> Duration {
         let saved = saved.downcast_ref::<CpuActivations>();
         let scored = saved.and_then(|saved| saved.scored.as_ref());
@@ -177,11 +190,16 @@ impl Backend for CpuModel {
     ) -> Result<()> {
         let mut saved: CpuActivations = downcast(saved)?;
         let mut scored = saved.scored.take().ok_or(ModelError::AnotherDecoder)?;
-        let mut logprob_grads = logprob_grads.to_vec();
-        if gradient_filter > 0.0 {
-            scored.filter(&mut logprob_grads, gradient_filter);
-        }
-        let d = self.log_probs_backward(&saved.hidden, scored, &logprob_grads);
+        let d = if let Some(top_k) = &scored.top_k {
+            self.top_k_backward(&saved.hidden, &scored, top_k, logprob_grads)
+        } else {
+            let mut logprob_grads = logprob_grads.to_vec();
+            if gradient_filter > 0.0 {
+                scored.filter(&mut logprob_grads, gradient_filter);
+            }
+            self.log_probs_backward(&saved.hidden, scored, &logprob_grads)
+        };
+
         let sums = gradients
             .0
             .get_or_insert_with(|| Box::new(LayerGradients::zeros(adapter)));

@@ -32,6 +32,7 @@ mod reuse;
 mod sampled_rows;
 mod sampling;
 mod slabs;
+mod top_k;
 mod training;
 mod vocabulary;
 

@@ -11,6 +11,7 @@ use super::{
     buffers::{SavedLayer, SavedLayers},
     resize_buffer,
     sampled_rows::ReusedRows,
+    top_k::ScoredTopK,
 };
 use crate::{
     adapter::Adapter,
@@ -66,6 +67,8 @@ pub(crate) struct ScoredTargets {
     pub(crate) early: Option<EarlyBackward>,
     /// The time spent on that, even if the prediction turned out to be wrong.
     pub(super) early_time: Duration,
+    /// This is set if the log-probs of top-k classes were computed too.
+    pub(super) top_k: Option<ScoredTopK>,
 }
 
 /// The result of backpropagating through the LM head during the forward pass.
@@ -78,6 +81,20 @@ pub(crate) struct EarlyBackward {
 }
 
 impl ScoredTargets {
+    /// Records targets whose logits the backward pass computes again.
+    pub(super) fn new(targets: &[Target], allowed: &[AllowedTokens], dist: Distribution) -> Self {
+        Self {
+            targets: targets.to_vec(),
+            allowed: allowed.to_vec(),
+            dist,
+            saved_probs: None,
+            complements: Vec::new(),
+            early: None,
+            early_time: Duration::ZERO,
+            top_k: None,
+        }
+    }
+
     /// Applies gradient filtering to the targets and their `logprob_grads`. The gradient of a
     /// target's logits has a norm of 1 to √2 times 1 − p, so it needn't be computed to judge it.
     pub(crate) fn filter(&mut self, logprob_grads: &mut Vec<f32>, tolerance: f32) {

@@ -43,7 +43,7 @@ struct TargetRow<'a> {
 
 /// The targets whose logits are computed together.
 #[derive(Clone, Copy)]
-struct Chunk<'a> {
+pub(super) struct Chunk<'a> {
     /// The index of the chunk's first target among all targets of the pass.
     first: usize,
     targets: &'a [Target],
@@ -53,7 +53,7 @@ struct Chunk<'a> {
 
 impl Chunk<'_> {
     /// Selects this chunk's part of a list that has `width` values for each target of the pass.
-    fn range(&self, width: usize) -> Range<usize> {
+    pub(super) fn range(&self, width: usize) -> Range<usize> {
         self.first * width..(self.first + self.targets.len()) * width
     }
 }
@@ -97,7 +97,7 @@ impl CpuModel {
         });
     }
 
-    fn chunks<'a>(
+    pub(super) fn chunks<'a>(
         &self,
         targets: &'a [Target],
         allowed: &'a [AllowedTokens],
@@ -117,6 +117,31 @@ impl CpuModel {
     fn chunk_logits(&self, hidden: &[f32], chunk: Chunk<'_>, w: &mut Workspace) {
         self.gather(hidden, rows_of(chunk.targets), &mut w.normed);
         self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
+    }
+
+    /// Does the same as [`Self::chunk_logits`], unless sampling has stored these logits.
+    pub(super) fn stored_or_new_logits(
+        &self,
+        saved: &CpuActivations,
+        chunk: Chunk<'_>,
+        w: &mut Workspace,
+    ) {
+        let is_stored = saved
+            .reused
+            .as_ref()
+            .is_some_and(|rows| rows.read_logits(rows_of(chunk.targets), &mut w.logits));
+        if !is_stored {
+            self.chunk_logits(&saved.hidden, chunk, w);
+        }
+    }
+
+    /// Computes the logits of a chunk into `w.logits`, and applies its constraints.
+    pub(super) fn masked_logits(&self, hidden: &[f32], chunk: Chunk<'_>, w: &mut Workspace) {
+        self.chunk_logits(hidden, chunk, w);
+        let vocab = self.output().forward.columns();
+        for (logits, allowed) in w.logits.chunks_exact_mut(vocab).zip(chunk.allowed) {
+            allowed.mask_logits(logits);
+        }
     }
 
     /// Computes the log-prob of each target and the entropy at its row, and records in `saved` what
@@ -152,13 +177,7 @@ impl CpuModel {
             }
 
             for chunk in self.chunks(targets, allowed) {
-                let is_stored = saved
-                    .reused
-                    .as_ref()
-                    .is_some_and(|rows| rows.read_logits(rows_of(chunk.targets), &mut w.logits));
-                if !is_stored {
-                    self.chunk_logits(&saved.hidden, chunk, w);
-                }
+                self.stored_or_new_logits(saved, chunk, w);
                 let probabilities = saved_probs.as_mut().map(|all| &mut all[chunk.range(vocab)]);
                 found.extend(score_chunk(chunk, dist, &mut w.logits, probabilities));
 
@@ -184,13 +203,11 @@ impl CpuModel {
         let complement = |token: &TokenLogProb| -f64::from(token.logprob).exp_m1() as f32;
         if saved.requires_grad {
             saved.scored = Some(ScoredTargets {
-                targets: targets.to_vec(),
-                allowed: allowed.to_vec(),
-                dist: *dist,
                 saved_probs,
                 complements: found.iter().map(complement).collect(),
                 early,
                 early_time,
+                ..ScoredTargets::new(targets, allowed, *dist)
             });
         }
         Ok(found)
@@ -222,10 +239,7 @@ impl CpuModel {
                     let others = &saved_probs[chunk.range(vocab)];
                     self.probabilities_backward(chunk, &scored, others, grads, w_out, w);
                 } else {
-                    self.chunk_logits(hidden, chunk, w);
-                    for (logits, allowed) in w.logits.chunks_exact_mut(vocab).zip(chunk.allowed) {
-                        allowed.mask_logits(logits);
-                    }
+                    self.masked_logits(hidden, chunk, w);
                     self.logits_backward(chunk, &scored.dist, grads, w_out, w);
                 }
                 self.add_to_rows(chunk, &w.next, &mut d_hidden);
@@ -255,8 +269,14 @@ impl CpuModel {
         each_row(&mut rows, |((logits, target), grad), scratch| {
             dist.log_prob_gradient(logits, target.token, **grad, scratch);
         });
+        self.lm_head_backward(w_out, w);
+    }
 
-        resize_buffer(&mut w.next, chunk.targets.len() * self.hidden());
+    /// Writes the gradient of each target's hidden state to `w.next`, from that of its logits in
+    /// `w.logits`.
+    pub(super) fn lm_head_backward(&self, w_out: &FrozenMatrix, w: &mut Workspace) {
+        let vocab = w_out.inner();
+        resize_buffer(&mut w.next, w.logits.len() / vocab * self.hidden());
         let d = self.operand(&w.logits, vocab, &mut w.scratch.operand);
         matmul(d.rows, w_out, &mut w.next, Epilogue::default());
     }
@@ -300,7 +320,7 @@ impl CpuModel {
     }
 
     /// Adds the gradient of each target's hidden state to its row of `d_hidden`.
-    fn add_to_rows(&self, chunk: Chunk<'_>, d_targets: &[f32], d_hidden: &mut [f32]) {
+    pub(super) fn add_to_rows(&self, chunk: Chunk<'_>, d_targets: &[f32], d_hidden: &mut [f32]) {
         let width = self.hidden();
         for (row, d) in rows_of(chunk.targets).zip(d_targets.chunks_exact(width)) {
             elementwise::add(&mut d_hidden[row * width..][..width], d);
@@ -327,7 +347,7 @@ impl CpuModel {
 
 /// Masks a chunk's logits in place, and returns the result for each target. `probabilities` receives
 /// those of all tokens other than the target.
-fn score_chunk(
+pub(super) fn score_chunk(
     chunk: Chunk<'_>,
     dist: &Distribution,
     logits: &mut [f32],

@@ -10,7 +10,8 @@ use super::{
 };
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, Gradients, KvCache, LoadOptions,
-    NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
+    NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb, TopK,
+    TopKRequest,
     backend::{Backend, DeviceData, KvStorage, downcast, downcast_mut, downcast_ref},
     decoder::{PassResult, SamplingPass},
     kv::PassStates,
@@ -144,6 +145,15 @@ impl Backend for CudaModel {
     ) -> Result<Vec<TokenLogProb>> {
         let saved = downcast_mut(saved)?;
         CudaModel::log_probs(self, saved, targets, allowed, dist)
+    }
+
+    fn top_k_log_probs(
+        &self,
+        _: &mut dyn Any,
+        _: &TopKRequest<'_>,
+    ) -> Result<(Vec<TokenLogProb>, TopK)> {
+        let problem = "teacher.top_k needs the CPU backend".to_owned();
+        Err(tina_model_files::ModelError::OutOfRange(problem))
     }
 
     fn backward(

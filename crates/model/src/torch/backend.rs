@@ -10,7 +10,8 @@ use tina_torch::Handle;
 use super::{TorchModel, memory, sampling::TorchPages, training::TorchGradients};
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, KvCache,
-    NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
+    NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb, TopK,
+    TopKRequest,
     backend::{Backend, DeviceData, KvStorage, downcast_ref},
     decoder::{PassResult, SamplingPass},
     kv::PassStates,
@@ -109,6 +110,15 @@ impl Backend for TorchModel {
         _: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>> {
         self.score(downcast_ref(saved)?, targets, allowed, dist)
+    }
+
+    fn top_k_log_probs(
+        &self,
+        _: &mut dyn Any,
+        _: &TopKRequest<'_>,
+    ) -> Result<(Vec<TokenLogProb>, TopK)> {
+        let problem = "teacher.top_k needs the CPU backend".to_owned();
+        Err(tina_model_files::ModelError::OutOfRange(problem))
     }
 
     fn backward(

@@ -9,6 +9,8 @@
 //! - [`Kl`] is the KL penalty against the reference model, implemented in [`kl`].
 //! - [`Importance`] is the importance sampling correction for off-policy tokens, in [`importance`].
 //!
+//! [`Distillation`] adds the divergence from a teacher's distribution.
+//!
 //! The weights come with the sequences: [`aggregation`] has the usual means over tokens,
 //! completions and groups.
 //!
@@ -24,6 +26,7 @@
 
 pub mod aggregation;
 mod cispo;
+mod distillation;
 mod dro;
 mod grpo;
 mod gspo;
@@ -40,6 +43,7 @@ use tina_metrics::{Metric, Reductions};
 
 pub use self::{
     aggregation::{Aggregation, Normaliser},
+    distillation::{Distillation, TeacherLogProbs},
     importance::Importance,
 };
 use crate::TrainingSequence;
@@ -150,6 +154,8 @@ pub struct Loss {
     /// against the trainer's own log-probs, so that rounding and dropout don't count as a change of
     /// policy. GSPO's range is a hundredth of bf16's rounding error.
     pub is_on_policy: bool,
+    /// If this is set, every sequence needs [`TrainingSequence::teacher`].
+    pub distillation: Option<Distillation>,
 }
 
 /// Loss statistics, accumulated over all tokens in the loss.
@@ -290,6 +296,7 @@ impl Loss {
             },
             importance: None,
             is_on_policy: false,
+            distillation: None,
         }
     }
 
@@ -297,6 +304,7 @@ impl Loss {
     pub(crate) fn is_valid(&self) -> bool {
         self.clip.low <= self.clip.high
             && self.kl.beta >= 0.0
+            && self.distillation.is_none_or(|term| term.is_valid())
             && self.importance.is_none_or(|weights| weights.cap >= 1.0)
             && !matches!(self.objective, Objective::Quadratic { beta } if beta.is_nan())
     }

@@ -9,7 +9,7 @@ use super::{AdapterRole, JobError, Node, join};
 use crate::{
     Loss, TrainError,
     memory::{TrainingBuffers, step_limit},
-    pass::{Pass, PassComputer, PassOutcome, log_probs},
+    pass::{Pass, PassComputer, PassOutcome, log_probs, teacher_top_k},
     tree::fold,
 };
 
@@ -23,6 +23,16 @@ pub enum Computation {
     Loss(LossSettings),
     /// The log-probs under an adapter, or under the base model if there is none.
     LogProbs(Option<AdapterRole>),
+    /// The same, and a teacher's top tokens at each target.
+    TopK(TopKSettings),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TopKSettings {
+    pub adapter_role: Option<AdapterRole>,
+    pub k: usize,
+    /// The policy's vocabulary size. The teacher's further tokens are masked.
+    pub vocab_size: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,6 +78,7 @@ impl Computation {
         match self {
             Self::Gradient(_) | Self::Loss(_) => Some(AdapterRole::Policy),
             Self::LogProbs(role) => *role,
+            Self::TopK(settings) => settings.adapter_role,
         }
     }
 
@@ -78,7 +89,7 @@ impl Computation {
     pub(super) fn loss(&self) -> Option<&Loss> {
         match self {
             Self::Gradient(settings) | Self::Loss(settings) => Some(&settings.loss),
-            Self::LogProbs(_) => None,
+            Self::LogProbs(_) | Self::TopK(_) => None,
         }
     }
 
@@ -86,7 +97,7 @@ impl Computation {
     pub(super) fn check(&self) -> Result<(), JobError> {
         match self {
             Self::Gradient(settings) | Self::Loss(settings) => settings.check(),
-            Self::LogProbs(_) => Ok(()),
+            Self::LogProbs(_) | Self::TopK(_) => Ok(()),
         }
     }
 }
@@ -164,6 +175,7 @@ impl<'a> PassRunner<'a> {
             Computation::LogProbs(_) => {
                 log_probs(model.decoder, model.adapter, pass, model.grammars)?
             }
+            Computation::TopK(settings) => teacher_top_k(model, settings, pass)?,
         };
         Ok((Gradients::default(), outcome))
     }

@@ -194,7 +194,17 @@ impl PassOutcome {
             Some(_) => pass.sequences().map(count_weighted_tokens).sum(),
             None => 0,
         };
+        let has_top_k = match (computation, &self.top_k) {
+            (Computation::TopK(settings), Some(top_k)) => {
+                top_k.k == settings.k
+                    && top_k.has_positions(targets)
+                    && are_log_probs(&top_k.logprobs)
+            }
+            (Computation::TopK(_), None) => false,
+            (_, top_k) => top_k.is_none(),
+        };
         self.stats.tokens == tokens_in_loss as u64
+            && has_top_k
             && is_whole(&self.logprobs)
             && self.base_logprobs.is_some() == has_base
             && self.base_logprobs.as_deref().is_none_or(is_whole)

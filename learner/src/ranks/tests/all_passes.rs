@@ -30,6 +30,7 @@ fn kind(computation: Computation) -> &'static str {
         Computation::LogProbs(Some(AdapterRole::Policy)) => "policy",
         Computation::LogProbs(Some(AdapterRole::Reference)) => "reference",
         Computation::LogProbs(Some(AdapterRole::Teacher)) => "teacher",
+        Computation::TopK(_) => "top-k",
     }
 }
 
@@ -262,6 +263,14 @@ async fn all_ranks_run_a_teacher_on_the_base_model() {
             name: "a system prompt",
             change: |config| config.teacher.system_prompt = Some("hint".to_owned()),
             jobs: &["gradient", "base"],
+        },
+        Case {
+            name: "the top tokens",
+            change: |config| {
+                config.teacher.adapter = Some("teacher".to_owned());
+                config.teacher.top_k = Some(5);
+            },
+            jobs: &["gradient", "top-k"],
         },
     ];
     for case in &cases {
