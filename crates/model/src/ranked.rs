@@ -13,6 +13,8 @@ use tina_model_files::{ModelError, Result};
 pub struct PositionLogProbs {
     /// The log-prob of the next token in the sequence, or `None` after the last token.
     pub logprob: Option<f32>,
+    /// The number of tokens that are at least as likely as the next token, which includes itself.
+    pub rank: Option<usize>,
     /// The most likely tokens and their log-probs, in descending order.
     pub top_tokens: Vec<(u32, f32)>,
 }
@@ -39,8 +41,12 @@ impl PositionLogProbs {
         let logprob = Distribution::FULL.log_prob(logits, known, scratch).logprob;
         let all = logits[known as usize] - logprob;
         likeliest.iter_mut().for_each(|(_, value)| *value -= all);
+        let rank = logits
+            .iter()
+            .filter(|logit| **logit >= logits[known as usize]);
         Self {
             logprob: next.map(|_| logprob),
+            rank: next.map(|_| rank.count()),
             top_tokens: likeliest,
         }
     }

@@ -96,8 +96,11 @@ pub(crate) async fn answer(
             SampleEvent::Completed(completion) => {
                 left -= 1;
                 choice.finish(completion.finish_reason(), reply, tokenizer)?;
+                let prompt = plan.prompt_of(at);
+                if let Some(count) = plan.prompt_logprobs {
+                    choice.prompt_logprobs = engine.ranked(prompt.to_vec(), 0, count).await?;
+                }
                 if let Some(count) = plan.top_logprobs {
-                    let prompt = plan.prompt_of(at);
                     let first = if plan.echo { 0 } else { prompt.len() - 1 };
                     let tokens = [prompt, &choice.tokens[..]].concat();
                     let ranked = engine.ranked(tokens, first, count).await?;
@@ -144,7 +147,11 @@ async fn stream_choice(
 /// that compute log-likelihoods send thousands of such requests.
 fn only_scores(plan: &GenerationRequest) -> bool {
     let params = &plan.params;
-    plan.echo && (params.max_tokens == 0 || (params.max_tokens == 1 && params.temperature == 0.0))
+    let is_teacher_request =
+        plan.prompt_logprobs.is_some() && plan.top_logprobs.is_none() && !plan.has_grammar();
+    let samples_nothing =
+        params.max_tokens == 0 || (params.max_tokens == 1 && params.temperature == 0.0);
+    (plan.echo || is_teacher_request) && samples_nothing
 }
 
 async fn score(
@@ -156,7 +163,15 @@ async fn score(
     let plan = &reply.plan;
     let count = plan.top_logprobs.unwrap_or(0).max(1);
     let prompt = plan.prompt_of(choice.index).to_vec();
-    let mut ranked = engine.ranked(prompt, 0, count).await?;
+    let prompt_count = plan.prompt_logprobs.unwrap_or(0);
+    let mut ranked = engine.ranked(prompt, 0, count.max(prompt_count)).await?;
+    if plan.prompt_logprobs.is_some() {
+        choice.prompt_logprobs.clone_from(&ranked);
+        for position in &mut ranked {
+            position.top_tokens.truncate(count);
+        }
+    }
+
     let mut reason = FinishReason::Length;
     if plan.params.max_tokens > 0
         && let Some(last) = ranked.last_mut()

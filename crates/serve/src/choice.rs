@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tina_chat::KeptMarkers;
 use tina_grammar::{ReasoningBlock, prompt_end};
-use tina_model::{ModelError, TextStream, Tokenizer};
+use tina_model::{ModelError, PositionLogProbs, TextStream, Tokenizer};
 use tina_proto::v1::FinishReason;
 use tina_reply::{
     ParsedReply, ReasoningMode, ReasoningStream, ReplyPiece, ReplyStart,
@@ -69,6 +69,8 @@ pub(crate) struct Choice {
     /// The tool calls that follow `text`.
     calls: Vec<ParsedToolCall>,
     pub(crate) logprobs: Value,
+    /// The log-probs after each token of the prompt, if the request has `prompt_logprobs`.
+    pub(crate) prompt_logprobs: Vec<PositionLogProbs>,
     pub(crate) end: Option<Ending>,
 }
 
@@ -126,6 +128,7 @@ impl Choice {
             sent_role: false,
             calls: Vec::new(),
             logprobs: Value::Null,
+            prompt_logprobs: Vec::new(),
             end: None,
         })
     }

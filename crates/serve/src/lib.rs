@@ -34,6 +34,7 @@ mod grammar;
 mod logprobs;
 mod messages;
 mod on_demand;
+mod prompt_logprobs;
 mod reply;
 mod request;
 mod server;

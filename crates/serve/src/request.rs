@@ -8,7 +8,9 @@ use tina_model::{Distribution, Tokenizer};
 use tina_proto::v1::SamplingParams;
 use tina_reply::{ReasoningMode, ReplyFormat, ReplyStart, prefilled_tags};
 
-use crate::{ApiError, ChatFormat, ServedModel, UserPromptTemplate, grammar, messages};
+use crate::{
+    ApiError, ChatFormat, ServedModel, UserPromptTemplate, grammar, messages, prompt_logprobs,
+};
 
 mod unsupported;
 
@@ -51,6 +53,8 @@ pub(crate) struct GenerationRequest {
     /// The number of top log-probs to return per position, or `None` if the response includes no
     /// log-probs.
     pub(crate) top_logprobs: Option<usize>,
+    /// The number of top log-probs to return for each token of the prompt (`prompt_logprobs`).
+    pub(crate) prompt_logprobs: Option<usize>,
     /// Whether the prompt is echoed at the start of the output.
     pub(crate) echo: bool,
     pub(crate) stream: bool,
@@ -295,12 +299,14 @@ pub(crate) fn completion(
     }
     let plan = GenerationRequest {
         top_logprobs: ranked,
+        prompt_logprobs: fields.get("prompt_logprobs")?,
         echo,
         ..GenerationRequest::default()
     };
     let prompts = ("prompt", prompts(fields, format)?);
     let mut plan = common(plan, fields, format, prompts, max_tokens)?;
     plan.params.form = Grammar::to_wire(grammar::for_response(fields)?);
+    prompt_logprobs::check(&plan)?;
     Ok(plan)
 }
 
@@ -365,6 +371,10 @@ pub(crate) fn common(
     max_tokens: u32,
 ) -> Result<GenerationRequest, ApiError> {
     unsupported::check(fields)?;
+    if plan.prompt_logprobs.is_none() && fields.value("prompt_logprobs").is_some() {
+        let problem = "is not supported here; use /v1/completions";
+        return Err(ApiError::field("prompt_logprobs", problem));
+    }
     check_prompts(param, &prompts, format)?;
     plan.prompts = prompts;
     plan.context_tokens = format.text.config.max_positions;

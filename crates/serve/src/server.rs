@@ -37,7 +37,7 @@ use crate::{
     answer::{self, EventStream},
     chat, cors,
     engines::{EngineHandle, Engines},
-    feedback, generate,
+    feedback, generate, prompt_logprobs,
     reply::{CompletionWriter, Reply, ResponseWriter},
     request::{self, GenerationRequest},
 };
@@ -363,7 +363,15 @@ async fn complete(
     let tokenizer = api.served.format.text.tokenizer.clone();
     if !reply.plan.stream {
         let mut choices = answer::answer(&reply, &engine, &tokenizer, None).await?;
-        return Ok(json_response(200, &writer.whole(&reply, &mut choices)?));
+        let whole = writer.whole(&reply, &mut choices)?;
+        if reply.plan.prompt_logprobs.is_none() {
+            return Ok(json_response(200, &whole));
+        }
+        let write = move || prompt_logprobs::write(whole, &reply.plan, &choices, &tokenizer);
+        let text = threads::run_blocking(write)
+            .await
+            .map_err(ApiError::internal)?;
+        return Ok(typed_response(200, "application/json", text?));
     }
     let (client, chunks) = mpsc::channel(CHUNKS);
     threads::spawn(async move {

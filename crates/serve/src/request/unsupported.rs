@@ -10,10 +10,10 @@ use crate::{ApiError, warn_once};
 const READ: &str = "add_generation_prompt add_special_tokens chat_template_kwargs \
     continue_final_message documents echo enable_thinking grammar guided_choice guided_grammar \
     guided_json guided_regex include_stop_str_in_output json_schema logprobs max_completion_tokens \
-    max_tokens messages min_p model n no_stop_trim parallel_tool_calls prompt reasoning_effort regex \
-    response_format return_token_ids return_tokens_as_token_ids seed skip_special_tokens stop \
-    stop_token_ids stream stream_options structural_tag structured_outputs temperature tool_choice \
-    tools top_k top_logprobs top_p";
+    max_tokens messages min_p model n no_stop_trim parallel_tool_calls prompt prompt_logprobs \
+    reasoning_effort regex response_format return_token_ids return_tokens_as_token_ids seed \
+    skip_special_tokens stop stop_token_ids stream stream_options structural_tag structured_outputs \
+    temperature tool_choice tools top_k top_logprobs top_p";
 
 /// The fields for accounting, caching and scheduling, and those that only qualify a refused field.
 const WITHOUT_EFFECT: &str = "background cache_control cache_prompt cache_salt client_metadata \
@@ -47,7 +47,6 @@ const REFUSED: &[(&str, &str)] = &[
     ("output_format", "null"),
     ("presence_penalty", "0"),
     ("prompt_embeds", "null"),
-    ("prompt_logprobs", "null"),
     ("repeat_penalty", "1"),
     ("repetition_detection", "null"),
     ("repetition_penalty", "1"),
