@@ -13,14 +13,17 @@ _CONTINUE_IN_TRL = (
     "Import it from trl. To continue from an adapter that Tina trained, call trainer.save_model(folder), and give TRL "
     "the model peft.AutoPeftModelForCausalLM.from_pretrained(folder, is_trainable=True)"
 )
-_DISTILLATION = "Tina's own on-policy distillation is the section [teacher] of a config (docs/algorithms.md)"
+_DISTILLATION = (
+    "Tina's own on-policy distillation is the section [teacher] of a config: teacher.top_k turns on the loss of "
+    "DistillationTrainer over the teacher's likeliest tokens, and teacher.beta is its beta (docs/algorithms.md)"
+)
 _TRAINERS = {
     "BCO": None,
     "CPO": None,
     "DPO": None,
     "Distillation": _DISTILLATION,
-    "GKD": _DISTILLATION,
-    "GOLD": _DISTILLATION,
+    "GKD": f"{_DISTILLATION}. It trains only on the student's own completions, like lmbda=1",
+    "GOLD": f"{_DISTILLATION}. The teacher must have the student's vocabulary",
     "KTO": None,
     "NashMD": None,
     "ORPO": None,

@@ -1,6 +1,8 @@
 //! Compares GRPO's updates with values that TRL computed from the same completions and rewards.
 //! `replay.py` records them, and makes the whole comparison with a real model.
 
+mod distillation;
+
 use std::{collections::BTreeMap, path::Path};
 
 use candle_core::{Device, safetensors};
@@ -47,6 +49,33 @@ fn train(name: &str, runs: &Path, sets: &[String]) {
     assert!(trained.status.success(), "{trained:?}");
 }
 
+/// Compares a run with the steps that `script` has recorded.
+fn assert_steps(run: &Path, expected: &[TrlStep], script: &str) {
+    let report = tina()
+        .args(["run", "report", "--json"])
+        .arg(run)
+        .output()
+        .unwrap();
+    let report: Value = serde_json::from_slice(&report.stdout).unwrap();
+    for (index, trl) in expected.iter().enumerate() {
+        let metric = |key: &str| report["steps"][index]["learner"][key].as_f64().unwrap();
+        let b_norm = lora_b_norm(&run.join(format!("adapters/{:06}", index + 1)));
+        for (what, ours, theirs) in [
+            ("loss", metric("loss"), trl.loss),
+            ("gradient norm", metric("grad_norm"), trl.grad_norm),
+            ("norm of B", b_norm, trl.lora_b_norm),
+        ] {
+            assert!(
+                (ours - theirs).abs() <= 1e-4 * theirs.abs() + 2e-7,
+                "{}, step {}: the {what} is {ours}, but TRL's is {theirs}. If sampling or rounding has changed on \
+                 purpose, run `tests/trl_replay/{script} TINA --record`",
+                run.display(),
+                index + 1
+            );
+        }
+    }
+}
+
 #[test]
 fn losses_gradients_and_adapters_are_those_of_trl() {
     let recorded: BTreeMap<String, Vec<TrlStep>> =
@@ -61,28 +90,6 @@ fn losses_gradients_and_adapters_are_those_of_trl() {
             sets.push(format!("lora.init_from={}", adapter.display()));
         }
         train(&name, runs.path(), &sets);
-        let run = runs.path().join(&name);
-        let report = tina()
-            .args(["run", "report", "--json"])
-            .arg(&run)
-            .output()
-            .unwrap();
-        let report: Value = serde_json::from_slice(&report.stdout).unwrap();
-        for (index, trl) in expected.iter().enumerate() {
-            let metric = |key: &str| report["steps"][index]["learner"][key].as_f64().unwrap();
-            let b_norm = lora_b_norm(&run.join(format!("adapters/{:06}", index + 1)));
-            for (what, ours, theirs) in [
-                ("loss", metric("loss"), trl.loss),
-                ("gradient norm", metric("grad_norm"), trl.grad_norm),
-                ("norm of B", b_norm, trl.lora_b_norm),
-            ] {
-                assert!(
-                    (ours - theirs).abs() <= 1e-4 * theirs.abs() + 2e-7,
-                    "{name}, step {}: the {what} is {ours}, but TRL's is {theirs}. If sampling has changed on \
-                     purpose, run `tests/trl_replay/replay.py TINA --record`",
-                    index + 1
-                );
-            }
-        }
+        assert_steps(&runs.path().join(&name), &expected, "replay.py");
     }
 }

@@ -7,6 +7,7 @@ import re
 import sqlite3
 import struct
 import subprocess
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,10 +43,11 @@ def token_ids(blob: bytes) -> list[int]:
 
 
 class TinaRun:
-    def __init__(self, tina: Path, config: Path, work: Path, model: str) -> None:
+    def __init__(self, tina: Path, config: Path, work: Path, model: str, settings: Sequence[str] = ()) -> None:
         self.tina = tina
         self.command = [str(tina), "up", str(config), "--json", "--set", f"run.dir={work}"]
-        self.command += ["--set", f"model.source={model}"]
+        for setting in [f"model.source={model}", *settings]:
+            self.command += ["--set", setting]
         self.folder = work / config.stem
         self.states: dict[int, StepState] = {}
         if config.stem == "after_sft":

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from datasets import Dataset
 from peft import PeftModel
-from tina_run import StepState, TinaRun
-from transformers import AutoModelForCausalLM, AutoTokenizer, PrinterCallback, TrainerCallback
+from tina_run import StepState, Tensors, TinaRun
+from transformers import AutoModelForCausalLM, AutoTokenizer, PrinterCallback, Trainer, TrainerCallback
 from trl import GRPOConfig, GRPOTrainer
 
 # These arguments mirror grpo.toml. They are written out, so that a mistake in reading a config can't hide in both programs.
@@ -48,6 +48,17 @@ def recorded_reward(name: str) -> Callable[..., list[float]]:
     return reward
 
 
+def trained_parameters(trainer: Trainer) -> Tensors:
+    """Returns the adapter's parameters, by their names in an adapter file."""
+    parameters = trainer.model.named_parameters()
+    return {name.replace(".default.", "."): value for name, value in parameters if value.requires_grad}
+
+
+def first_moments(trainer: Trainer) -> Tensors:
+    state = trainer.optimizer.state
+    return {name: state[value]["exp_avg"].clone() for name, value in trained_parameters(trainer).items()}
+
+
 class ReplayTrainer(GRPOTrainer):
     """Only records the advantages. Everything is computed by TRL."""
 
@@ -73,18 +84,12 @@ class StepReporter(TrainerCallback):
         self.updates.append(dict(logs))
         if len(self.updates) < args.num_iterations:
             return
-        parameters = {
-            name.replace(".default.", "."): parameter
-            for name, parameter in self.trainer.model.named_parameters()
-            if parameter.requires_grad
-        }
-        optimizer_state = self.trainer.optimizer.state
         result = StepState(
             advantages=self.trainer.advantages,
             loss=statistics.fmean(update["loss"] for update in self.updates),
             grad_norm=statistics.fmean(update["grad_norm"] for update in self.updates),
-            first_moments={name: optimizer_state[value]["exp_avg"].clone() for name, value in parameters.items()},
-            adapter={name: value.detach().clone() for name, value in parameters.items()},
+            first_moments=first_moments(self.trainer),
+            adapter={name: value.detach().clone() for name, value in trained_parameters(self.trainer).items()},
         )
         self.updates = []
         if not self.handler(state.global_step // args.num_iterations, result):
