@@ -56,6 +56,7 @@ END_TO_END_TESTS = {
     "tinker::": "crates/tinker/*",
     "training::exploration::": "crates/exploration/*",
     "training::reasoning::": "crates/chat/* crates/reply/*",
+    "training::remote_teacher::": "crates/http-client/src/openai* crates/serve/*logprobs* learner/src/teacher*",
     "trl_replay::": "crates/trainer/*",
 }
 

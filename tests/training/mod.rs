@@ -7,5 +7,6 @@ mod exploration;
 mod metrics;
 mod pass_rates;
 mod reasoning;
+mod remote_teacher;
 mod sft_then_rl;
 mod torch;

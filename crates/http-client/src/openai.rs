@@ -20,6 +20,10 @@ use crate::{
     retry::retry_after,
 };
 
+mod top_tokens;
+
+pub use top_tokens::{PromptedText, TopToken, TopTokensRequest};
+
 /// The time limit of a request, including retries. It is long enough for the server to restart.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The delay before the first retry of a transient error. It doubles with each retry, up to
@@ -99,6 +103,8 @@ pub struct OpenAiServer {
     pause: Duration,
     /// Which of [`OPTIONAL_FIELDS`] the server has rejected.
     refuses: [AtomicBool; OPTIONAL_FIELDS.len()],
+    /// Whether the server has turned out to give its top tokens through SGLang's own API.
+    is_sglang: AtomicBool,
     /// When the user was last warned about a retry.
     warned: Mutex<Option<Instant>>,
 }
@@ -156,6 +162,7 @@ impl OpenAiServer {
             timeout: DEFAULT_TIMEOUT,
             pause: INITIAL_BACKOFF,
             refuses: Default::default(),
+            is_sglang: AtomicBool::new(false),
             warned: Mutex::default(),
         })
     }
@@ -202,14 +209,24 @@ impl OpenAiServer {
 
     /// Posts a request to an endpoint such as `chat/completions`, with the model name added.
     /// Transient errors are retried with exponential backoff.
-    pub fn request(&self, path: &str, mut body: Value) -> Result<Value, ServerError> {
+    pub fn request(&self, path: &str, body: Value) -> Result<Value, ServerError> {
+        self.request_as(&format!("{}/{path}", self.base), body, parse_value)
+    }
+
+    /// Works like [`OpenAiServer::request`], with a function that parses the response's text.
+    fn request_as<T>(
+        &self,
+        url: &str,
+        mut body: Value,
+        parse: fn(&str, &str) -> Result<T, RequestError>,
+    ) -> Result<T, ServerError> {
         if let Some(model) = &self.model {
             body["model"] = json!(model);
         }
-        let (url, body) = (format!("{}/{path}", self.base), body.to_string());
+        let body = body.to_string();
         let (began, mut pause) = (Instant::now(), self.pause);
         loop {
-            let error = match self.post(&url, &body) {
+            let error = match self.post(url, &body).and_then(|text| parse(url, &text)) {
                 Err(error) if error.is_transient() => error,
                 outcome => return Ok(outcome?),
             };
@@ -235,7 +252,7 @@ impl OpenAiServer {
         warn!("{error}; retrying in {wait:?}");
     }
 
-    fn post(&self, url: &str, body: &str) -> Result<Value, RequestError> {
+    fn post(&self, url: &str, body: &str) -> Result<String, RequestError> {
         let mut request = self.agent.post(url);
         request = request.header("content-type", "application/json");
         if let Some(key) = &self.key {
@@ -246,34 +263,11 @@ impl OpenAiServer {
         let status = response.status();
         let retry_after = retry_after(status.as_u16(), response.headers());
         let text = body_text(url, response)?;
-        let value: Result<Value, _> = serde_json::from_str(&text);
         if !status.is_success() {
-            let body = value.unwrap_or_default();
+            let body = serde_json::from_str(&text).unwrap_or_default();
             return Err(status_error(url, status.as_u16(), &body, retry_after));
         }
-        let value = value.map_err(|error| {
-            let start: String = text.trim().chars().take(SHOWN_OF_RESPONSE).collect();
-            RequestError::bad_response(url, format!("not JSON ({error}); it begins {start:?}"))
-        })?;
-        // A gateway sends status 200 before its provider replies, so it reports later failures in
-        // the body.
-        let choice = &value["choices"][0];
-        let failed = if !value["error"].is_null() {
-            &value
-        } else if choice["finish_reason"] == "error" {
-            choice
-        } else {
-            return Ok(value);
-        };
-        let code = failed["error"]["code"].as_u64();
-        let code = code.and_then(|code| u16::try_from(code).ok());
-        let code = code.filter(|code| (400..600).contains(code));
-        Err(status_error(
-            url,
-            code.unwrap_or(BAD_GATEWAY),
-            failed,
-            retry_after,
-        ))
+        Ok(text)
     }
 
     /// Returns the prompt log-probs of these token sequences.
@@ -307,6 +301,28 @@ impl OpenAiServer {
         }
         Ok(choices.into_iter().map(|choice| choice.logprobs).collect())
     }
+}
+
+/// Parses the body of a response that has a status of success.
+fn parse_value(url: &str, text: &str) -> Result<Value, RequestError> {
+    let value: Value = serde_json::from_str(text).map_err(|error| {
+        let start: String = text.trim().chars().take(SHOWN_OF_RESPONSE).collect();
+        RequestError::bad_response(url, format!("not JSON ({error}); it begins {start:?}"))
+    })?;
+    // A gateway sends status 200 before its provider replies, so it reports later failures in
+    // the body.
+    let choice = &value["choices"][0];
+    let failed = if !value["error"].is_null() {
+        &value
+    } else if choice["finish_reason"] == "error" {
+        choice
+    } else {
+        return Ok(value);
+    };
+    let code = failed["error"]["code"].as_u64();
+    let code = code.and_then(|code| u16::try_from(code).ok());
+    let code = code.filter(|code| (400..600).contains(code));
+    Err(status_error(url, code.unwrap_or(BAD_GATEWAY), failed, None))
 }
 
 /// Builds the error for a response, with the status that its cause has at most providers.

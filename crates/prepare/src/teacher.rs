@@ -4,12 +4,17 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tina_config::{RunConfig, TeacherSection};
-use tina_http_client::openai::{MissingKey, OpenAiServer, ServerError};
+use tina_http_client::openai::{
+    MissingKey, OpenAiServer, PromptedText, ServerError, TopTokensRequest,
+};
 use tina_model::{ChatMessage, ModelError, ModelSource, TextModel};
 
 /// The number of tokens, spread evenly over the vocabulary, that are compared with a teacher
 /// server's tokenizer.
 const COMPARED_TOKENS: usize = 64;
+
+/// The length of the text with which a server is asked for its top tokens before the run.
+const PROBE_TOKENS: usize = 4;
 
 const OTHER_VOCABULARY: &str = "the teacher has a different vocabulary than model.source; \
     use a larger model of the same family";
@@ -31,6 +36,11 @@ pub enum TeacherError {
     Server(#[source] Box<ServerError>),
     #[error("teacher.url: {OTHER_VOCABULARY}")]
     ServerVocabulary,
+    #[error(
+        "teacher.top_k: the server at teacher.url can't deliver its top {k} tokens: {source}. Start vLLM \
+         with `--max-logprobs {k}`, lower teacher.top_k, or remove it to compare only the sampled tokens"
+    )]
+    TopTokens { k: usize, source: Box<ServerError> },
     #[error("teacher.system_prompt: needs a chat template, but this run's prompts are plain text")]
     NoChatTemplate,
     #[error("teacher.system_prompt: {0}")]
@@ -61,10 +71,12 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), TeacherE
 }
 
 /// Checks a teacher server's vocabulary by comparing the text of a few tokens. The API doesn't
-/// expose the stop tokens, so they can't be checked.
+/// expose the stop tokens, so they can't be checked. With `teacher.top_k`, it also sends a request
+/// like the learner's.
 fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result<(), TeacherError> {
     let server = OpenAiServer::new(url, teacher.model.as_deref(), teacher.key_env.as_deref());
     let server = server.map_err(TeacherError::ApiKey)?;
+    let server = server.with_timeout(Duration::ZERO);
 
     let vocabulary = text.config.vocab_size;
     let tokens = (0..vocabulary as u32).step_by(vocabulary.div_ceil(COMPARED_TOKENS));
@@ -74,7 +86,7 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
         (!own.trim().is_empty() && !own.contains('\u{fffd}')).then_some((token, own))
     });
     let (tokens, own): (Vec<u32>, Vec<String>) = own.unzip();
-    let scored = server.with_timeout(Duration::ZERO).score(&[tokens]);
+    let scored = server.score(std::slice::from_ref(&tokens));
     let scored = scored.map_err(|error| TeacherError::Server(Box::new(error)))?;
 
     let theirs = scored.iter().flat_map(|text| &text.tokens);
@@ -85,7 +97,26 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
     if 2 * same.count() < pairs.len() {
         return Err(TeacherError::ServerVocabulary);
     }
-    Ok(())
+
+    let Some(k) = teacher.top_k else {
+        return Ok(());
+    };
+    let probe = PromptedText {
+        tokens: tokens.into_iter().take(PROBE_TOKENS).collect(),
+        prompt_len: 1,
+    };
+    let request = TopTokensRequest {
+        texts: &[probe],
+        k: vocabulary.min(k as usize),
+        vocab_size: vocabulary,
+    };
+    match server.top_tokens(&request) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(TeacherError::TopTokens {
+            k: request.k,
+            source: Box::new(error),
+        }),
+    }
 }
 
 /// The prompt tokens before the user's message, for the policy and for the teacher.
