@@ -1,5 +1,6 @@
 //! Runs and commands on emulated GPUs.
 
+mod distillation;
 mod doctor;
 mod documented_commands;
 mod driver_faults;

@@ -1,6 +1,8 @@
 //! One suite for all backends, which compares each with the CPU backend. The tests of PyTorch are
 //! ignored by default; `.ci/torch` runs them.
 
+mod top_k;
+
 use std::{path::Path, process::Command};
 
 use candle_core::Tensor;
@@ -495,6 +497,7 @@ fn the_torch_backend_passes_the_suite_for_each_known_family() {
         let lost_shortcuts = |decoder: &Decoder| decoder.device_warning().matches("can't").count();
         assert_eq!(lost_shortcuts(&in_f16), lost_shortcuts(&in_f32), "{name}");
         if name == "llama" {
+            top_k::compare_on_torch(config, weights);
             assert_keeps_small_update(&in_f16, weights, Dtype::F16, 192);
             let in_bf16 = compare_with_cpu("llama in bf16", TORCH, config, weights, Dtype::Bf16);
             assert_eq!(in_bf16.device_warning(), "");

@@ -18,13 +18,14 @@ use serde_json::{Value, json};
 use crate::{Error, installed};
 
 /// Each module imports only earlier ones.
-const MODULES: [(&str, &str); 17] = [
+const MODULES: [(&str, &str); 18] = [
     ("devices", include_str!("runner/devices.py")),
     ("fp16", include_str!("runner/fp16.py")),
     ("loading", crate::DESCRIPTION_SOURCE),
     ("adapters", include_str!("runner/adapters.py")),
     ("policy", include_str!("runner/policy.py")),
     ("distribution", include_str!("runner/distribution.py")),
+    ("top_k", include_str!("runner/top_k.py")),
     ("batch", include_str!("runner/batch.py")),
     ("static_step", include_str!("runner/static_step.py")),
     ("graphs", include_str!("runner/graphs.py")),

@@ -6,7 +6,7 @@ use tina_model_files::{LoraConfig, ModelConfig, ModelError, Result, weights::Wei
 
 use super::{
     CudaActivations, CudaAdapter, CudaGradients, CudaModel, CudaPages, Gpu, PassOutput, PassRows,
-    RowRequest, memory,
+    RowRequest, memory, training::Scored,
 };
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, Gradients, KvCache, LoadOptions,
@@ -149,11 +149,10 @@ impl Backend for CudaModel {
 
     fn top_k_log_probs(
         &self,
-        _: &mut dyn Any,
-        _: &TopKRequest<'_>,
+        saved: &mut dyn Any,
+        request: &TopKRequest<'_>,
     ) -> Result<(Vec<TokenLogProb>, TopK)> {
-        let problem = "teacher.top_k needs the CPU backend".to_owned();
-        Err(tina_model_files::ModelError::OutOfRange(problem))
+        CudaModel::top_k_log_probs(self, downcast_mut(saved)?, request)
     }
 
     fn backward(
@@ -165,8 +164,16 @@ impl Backend for CudaModel {
         gradients: &mut Gradients,
     ) -> Result<()> {
         let mut saved: CudaActivations = downcast(saved)?;
-        let scored = saved.scored.take().ok_or(ModelError::AnotherDecoder)?;
-        let found = CudaModel::backward(self, saved, &scored, logprob_grads, adapter)?;
+        let found = match saved.scored.take().ok_or(ModelError::AnotherDecoder)? {
+            Scored::Targets(scored) => {
+                CudaModel::backward(self, saved, &scored, logprob_grads, adapter)?
+            }
+            Scored::TopK(top_k) => {
+                let scored = self.top_k_backward(&saved, top_k, logprob_grads)?;
+                let ones = vec![1.0; scored.targets.len()];
+                CudaModel::backward(self, saved, &scored, &ones, adapter)?
+            }
+        };
         gradients.add(Gradients::new(found))
     }
 

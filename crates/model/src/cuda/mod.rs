@@ -13,6 +13,7 @@
 //! - `training`: training passes; `packed`: sequence packing; `vocabulary`: log-probs and their
 //!   gradient; `backward` and `linear_backward`: the backward pass; `gradients`: gradient
 //!   accumulation; `dropout`: LoRA dropout
+//! - `top_k`: the log-probs of k tokens and of the rest, for distillation
 //! - `sampling_memory`: estimates the memory of sampling passes
 //! - `speed`: measures memory bandwidth and matmul throughput
 //! - `kernels/`: the sources, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
@@ -61,6 +62,7 @@ mod self_test;
 mod speed;
 mod switches;
 mod token_sampling;
+mod top_k;
 pub(crate) mod training;
 mod unavailable;
 mod vocabulary;

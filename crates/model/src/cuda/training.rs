@@ -15,6 +15,7 @@ use super::{
     matmul::Matmuls,
     packed::TrainingPlan,
     sampling::{BLOCK_COLUMNS, BLOCK_ROWS, CudaPass},
+    top_k::ScoredTopK,
     vocabulary::ScoredTargets,
     weights::{DOWN, FUSED_MODULES, OUT, lora_columns, matmul_columns, mixer_columns},
     workspace::{Addresses, Step},
@@ -38,7 +39,7 @@ use tina_model_files::{Dtype, Result, config::ModelConfig, lora::LoraConfig};
 pub(crate) struct CudaActivations {
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
     pub(crate) requires_grad: bool,
-    pub(crate) scored: Option<ScoredTargets>,
+    pub(crate) scored: Option<Scored>,
     pub(crate) plan: TrainingPlan,
     /// The address of each layer's input, `[rows, hidden]` in f32, and then that of the last
     /// layer's output.
@@ -50,6 +51,13 @@ pub(crate) struct CudaActivations {
     pub(super) work: SharedBuffers,
     pub(super) dropout: Option<CudaDropout>,
     _memory: Lease,
+}
+
+/// The log-probs that were last computed from a pass.
+#[derive(Debug)]
+pub(crate) enum Scored {
+    Targets(ScoredTargets),
+    TopK(ScoredTopK),
 }
 
 /// A bump allocator for GPU memory. The field is the next free address.

@@ -4,16 +4,18 @@
 //! The gradient of a log-prob with respect to its hidden state doesn't depend on the loss. It is
 //! therefore computed from the same logits, and the backward pass only scales it.
 
+use std::ops::Range;
+
 use half::bf16;
 
 use super::{
-    CudaLinear, CudaModel, GpuState,
+    CudaLinear, CudaModel, GpuState, Weights,
     backward::bf16_at,
-    gpu::{Argument, Buffer, resize_buffer},
+    gpu::{Argument, Buffer, Gpu, resize_buffer},
     matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
     token_sampling::mask_logits,
-    training::{Arena, CudaActivations, SharedBuffers, Widths},
+    training::{Arena, CudaActivations, Scored, SharedBuffers, Widths},
 };
 use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb},
@@ -35,19 +37,19 @@ const MAX_CHUNK_ROWS: usize = 2048;
 pub(crate) struct ScoredTargets {
     pub(crate) targets: Vec<Target>,
     /// The indices of the targets, sorted by row.
-    order: Vec<usize>,
+    pub(super) order: Vec<usize>,
     /// The gradients of the log-probs with respect to the hidden states, multiplied by the
     /// temperature. The shape is `[targets, hidden]`, sorted like `order`.
-    hidden_grads: Buffer<f32>,
-    temperature: f32,
+    pub(super) hidden_grads: Buffer<f32>,
+    pub(super) temperature: f32,
 }
 
-struct LogitBuffers {
+pub(super) struct LogitBuffers {
     /// The hidden states in bf16.
     x: u64,
-    logits: u64,
+    pub(super) logits: u64,
     /// Gradients with respect to the logits, bf16, `[targets, gradient_stride]`.
-    gradients: u64,
+    pub(super) gradients: u64,
 }
 
 impl LogitBuffers {
@@ -65,7 +67,7 @@ impl LogitBuffers {
 }
 
 /// Every chunk reads the whole LM head, so chunks are as large as the pass's idle memory allows.
-fn chunk_rows(config: &ModelConfig, scratch_bytes: usize) -> usize {
+pub(super) fn chunk_rows(config: &ModelConfig, scratch_bytes: usize) -> usize {
     let tiles = scratch_bytes / LogitBuffers::bytes(config, CHUNK_ALIGNMENT);
     (tiles * CHUNK_ALIGNMENT).clamp(MIN_CHUNK_ROWS, MAX_CHUNK_ROWS)
 }
@@ -78,23 +80,141 @@ pub fn gpu_logit_chunk_rows(config: &ModelConfig, rows: usize) -> usize {
 }
 
 /// The row stride of the logit gradients, which is padded to a multiple of 16 bytes.
-fn gradient_stride(vocab: usize) -> usize {
+pub(super) fn gradient_stride(vocab: usize) -> usize {
     vocab.next_multiple_of(8)
 }
 
-/// Reads the log-probs and entropies in `found`, `[targets, 2]`, and restores the targets' original
-/// order.
-fn in_order(found: &Buffer<f32>, order: &[usize]) -> Result<Vec<TokenLogProb>> {
-    let mut values = vec![0.0; 2 * order.len()];
-    found.read(0, &mut values)?;
-    let mut in_order = vec![TokenLogProb::default(); order.len()];
-    for (target, value) in order.iter().zip(values.chunks_exact(2)) {
-        in_order[*target] = TokenLogProb {
-            logprob: value[0],
-            entropy: value[1],
-        };
+/// The targets of a pass on the GPU, sorted by row. A chunk is a range of this order.
+pub(super) struct SortedTargets<'a> {
+    /// The original index of each target.
+    pub(super) order: Vec<usize>,
+    /// The tokens that a grammar allows, in the original order.
+    allowed: &'a [AllowedTokens],
+    /// The rows of all targets, followed by their tokens.
+    inputs: Buffer<i32>,
+    /// The log-prob and the entropy of each target, `[targets, 2]`.
+    found: Buffer<f32>,
+}
+
+impl<'a> SortedTargets<'a> {
+    pub(super) fn new(gpu: &Gpu, targets: &[Target], allowed: &'a [AllowedTokens]) -> Result<Self> {
+        let mut order: Vec<usize> = (0..targets.len()).collect();
+        order.sort_by_key(|target| targets[*target].row);
+
+        let rows = order.iter().map(|target| targets[*target].row as i32);
+        let tokens = order.iter().map(|target| targets[*target].token as i32);
+        let inputs: Vec<i32> = rows.chain(tokens).collect();
+        Ok(Self {
+            allowed,
+            inputs: Buffer::from_slice(gpu, &inputs)?,
+            found: Buffer::new(gpu, 2 * order.len())?,
+            order,
+        })
     }
-    Ok(in_order)
+
+    pub(super) fn chunks(&self, size: usize) -> impl Iterator<Item = Range<usize>> {
+        let all = self.order.len();
+        let firsts = (0..all).step_by(size);
+        firsts.map(move |first| first..all.min(first + size))
+    }
+
+    /// Reads the log-probs and entropies, and restores the targets' original order.
+    pub(super) fn read_scores(&self) -> Result<Vec<TokenLogProb>> {
+        let mut values = vec![0.0; 2 * self.order.len()];
+        self.found.read(0, &mut values)?;
+        let mut in_order = vec![TokenLogProb::default(); self.order.len()];
+        for (target, value) in self.order.iter().zip(values.chunks_exact(2)) {
+            in_order[*target] = TokenLogProb {
+                logprob: value[0],
+                entropy: value[1],
+            };
+        }
+        Ok(in_order)
+    }
+}
+
+/// Whether the kernel that scores targets also writes the gradients of their logits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LogitGrads {
+    Skip,
+    Write,
+}
+
+/// The final norm and the LM head of a pass, with the buffers for one chunk of its targets.
+pub(super) struct LmHead<'a> {
+    pass: CudaPass<'a>,
+    weights: &'a Weights,
+    targets: &'a SortedTargets<'a>,
+    /// The address of the last layer's output.
+    hidden_states: u64,
+    pub(super) at: LogitBuffers,
+}
+
+impl LmHead<'_> {
+    /// Computes the logits of a chunk, and applies its constraints.
+    pub(super) fn compute_logits(&mut self, chunk: &Range<usize>) -> Result<()> {
+        let (pass, targets) = (&mut self.pass, self.targets);
+        let rows = pass.matmul_input(chunk.len(), pass.config.hidden_size, (0, 0));
+        let input = (self.hidden_states, targets.inputs.at(chunk.start));
+        pass.norm(input, &self.weights.norm, rows)?;
+        let operands = [self.at.x, 0, self.at.logits];
+        pass.matmul(
+            self.weights.output(),
+            chunk.len(),
+            0,
+            operands,
+            OutputMode::F32,
+        )?;
+
+        if targets.allowed.is_empty() {
+            return Ok(());
+        }
+        let own = targets.order[chunk.clone()].iter();
+        let allowed: Vec<_> = own.map(|target| &targets.allowed[*target]).collect();
+        mask_logits(pass.gpu, self.at.logits, &allowed, pass.config.vocab_size)
+    }
+
+    /// Computes the log-probs and entropies of a chunk from its logits.
+    pub(super) fn score(
+        &self,
+        chunk: &Range<usize>,
+        dist: &Distribution,
+        grads: LogitGrads,
+    ) -> Result<()> {
+        let targets = self.targets;
+        let vocab = self.pass.config.vocab_size;
+        let gradients = match grads {
+            LogitGrads::Skip => 0,
+            LogitGrads::Write => self.at.gradients,
+        };
+        let arguments: [&dyn Argument; 10] = [
+            &self.at.logits,
+            &dist.temperature,
+            &dist.top_p,
+            &dist.min_p,
+            &i32::try_from(dist.top_k).unwrap_or(i32::MAX),
+            &targets.inputs.at(targets.order.len() + chunk.start),
+            &targets.found.at(2 * chunk.start),
+            &gradients,
+            &(vocab as i32),
+            &(gradient_stride(vocab) as i32),
+        ];
+        let grid = [chunk.len(), 1, 1];
+        self.pass
+            .gpu
+            .launch("token_logprobs", grid, 1024, &arguments)
+    }
+
+    /// Fills the chunk's part of `hidden_grads`, `[targets, hidden]`, from the gradients of its logits.
+    pub(super) fn backward(
+        &mut self,
+        chunk: &Range<usize>,
+        hidden_grads: &Buffer<f32>,
+    ) -> Result<()> {
+        let output = self.weights.output();
+        let own = hidden_grads.at(chunk.start * output.in_features);
+        lm_head_backward(&mut self.pass, output, chunk.len(), self.at.gradients, own)
+    }
 }
 
 impl CudaModel {
@@ -120,6 +240,26 @@ impl CudaModel {
         Ok(LogitBuffers::new(&mut Arena(start), &self.config, rows))
     }
 
+    /// Prepares the launches for chunks of up to `chunk_rows` targets.
+    pub(super) fn lm_head<'a>(
+        &'a self,
+        state: &'a mut GpuState,
+        saved: &'a CudaActivations,
+        targets: &'a SortedTargets<'a>,
+        chunk_rows: usize,
+    ) -> Result<LmHead<'a>> {
+        let at = self.logit_buffers(state, &saved.work, targets.order.len().min(chunk_rows))?;
+        let mut pass = self.pass(saved, None, &mut state.matmuls);
+        pass.step.at.x = at.x;
+        Ok(LmHead {
+            pass,
+            weights: &state.weights,
+            targets,
+            hidden_states: saved.last(),
+            at,
+        })
+    }
+
     /// Computes the log-prob of each target and the entropy at its row, and records in `saved` what
     /// the backward pass needs.
     pub(crate) fn log_probs(
@@ -129,66 +269,38 @@ impl CudaModel {
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        let (gpu, dist, all) = (&*self.gpu, dist.scored(), targets.len());
-        let (hidden, vocab) = (self.config.hidden_size, self.config.vocab_size);
-        let mut order: Vec<usize> = (0..all).collect();
-        order.sort_by_key(|target| targets[*target].row);
-        let word = |of: fn(&Target) -> u32| order.iter().map(move |i| of(&targets[*i]) as i32);
-        let inputs: Vec<i32> = word(|t| t.row).chain(word(|t| t.token)).collect();
-        let (inputs, found) = (
-            Buffer::from_slice(gpu, &inputs)?,
-            Buffer::<f32>::new(gpu, 2 * all)?,
-        );
-        let hidden_grads = if saved.requires_grad { all * hidden } else { 0 };
-        let hidden_grads = Buffer::<f32>::new(gpu, hidden_grads)?;
+        let dist = dist.scored();
+        let sorted = SortedTargets::new(&self.gpu, targets, allowed)?;
+        let grad_rows = if saved.requires_grad {
+            targets.len()
+        } else {
+            0
+        };
+        let hidden_grads = Buffer::new(&self.gpu, grad_rows * self.config.hidden_size)?;
 
         let state = &mut *lock(&self.state);
         let chunk_rows = chunk_rows(&self.config, saved.work.scratch_bytes);
-        let at = self.logit_buffers(state, &saved.work, all.min(chunk_rows))?;
-        let weights = &state.weights;
-        let output = weights.output();
-        let mut pass = self.pass(saved, None, &mut state.matmuls);
-        pass.step.at.x = at.x;
-        for first in (0..all).step_by(chunk_rows) {
-            let n = chunk_rows.min(all - first);
-            let rows = pass.matmul_input(n, hidden, (0, 0));
-            pass.norm((saved.last(), inputs.at(first)), &weights.norm, rows)?;
-            pass.matmul(output, n, 0, [at.x, 0, at.logits], OutputMode::F32)?;
-            if !allowed.is_empty() {
-                let own = order[first..first + n]
-                    .iter()
-                    .map(|target| &allowed[*target]);
-                mask_logits(gpu, at.logits, &own.collect::<Vec<_>>(), vocab)?;
-            }
-            let gradients = if saved.requires_grad { at.gradients } else { 0 };
-            let arguments: [&dyn Argument; 10] = [
-                &at.logits,
-                &dist.temperature,
-                &dist.top_p,
-                &dist.min_p,
-                &i32::try_from(dist.top_k).unwrap_or(i32::MAX),
-                &inputs.at(all + first),
-                &found.at(2 * first),
-                &gradients,
-                &(vocab as i32),
-                &(gradient_stride(vocab) as i32),
-            ];
-            gpu.launch("token_logprobs", [n, 1, 1], 1024, &arguments)?;
+        let mut head = self.lm_head(state, saved, &sorted, chunk_rows)?;
+        for chunk in sorted.chunks(chunk_rows) {
+            head.compute_logits(&chunk)?;
             if saved.requires_grad {
-                let hidden_grads = hidden_grads.at(first * hidden);
-                lm_head_backward(&mut pass, output, n, gradients, hidden_grads)?;
+                head.score(&chunk, &dist, LogitGrads::Write)?;
+                head.backward(&chunk, &hidden_grads)?;
+            } else {
+                head.score(&chunk, &dist, LogitGrads::Skip)?;
             }
         }
-        let in_order = in_order(&found, &order)?;
+
+        let scores = sorted.read_scores()?;
         if saved.requires_grad {
-            saved.scored = Some(ScoredTargets {
+            saved.scored = Some(Scored::Targets(ScoredTargets {
                 targets: targets.to_vec(),
-                order,
+                order: sorted.order,
                 hidden_grads,
                 temperature: dist.temperature,
-            });
+            }));
         }
-        Ok(in_order)
+        Ok(scores)
     }
 
     /// Computes the gradient of Σ logprob_grads\[i\] · log_prob(targets\[i\]) with respect to the

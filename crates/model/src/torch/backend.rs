@@ -114,11 +114,10 @@ impl Backend for TorchModel {
 
     fn top_k_log_probs(
         &self,
-        _: &mut dyn Any,
-        _: &TopKRequest<'_>,
+        saved: &mut dyn Any,
+        request: &TopKRequest<'_>,
     ) -> Result<(Vec<TokenLogProb>, TopK)> {
-        let problem = "teacher.top_k needs the CPU backend".to_owned();
-        Err(tina_model_files::ModelError::OutOfRange(problem))
+        self.score_top_k(downcast_ref(saved)?, request)
     }
 
     fn backward(

@@ -10,7 +10,7 @@ use tina_torch::{Handle, Reply};
 use super::TorchModel;
 use crate::{
     Adapter, AllowedTokens, Distribution, Dropout, PackedRows, PassMemory, PassShape, Target,
-    TokenLogProb,
+    TokenLogProb, TopK, TopKRequest,
     gradients::{GradientSums, another_adapter},
     kernels::scatter::mix,
     training::LayersToSave,
@@ -62,6 +62,15 @@ impl GradientSums for TorchGradients {
     }
 }
 
+fn target_arguments(saved: &Handle, targets: &[Target], dist: &Distribution) -> Value {
+    json!({
+        "saved": saved.id,
+        "rows": Value::from_iter(targets.iter().map(|target| target.row)),
+        "tokens": Value::from_iter(targets.iter().map(|target| target.token)),
+        "distribution": dist,
+    })
+}
+
 impl TorchModel {
     pub(super) fn run_forward(
         &self,
@@ -101,12 +110,7 @@ impl TorchModel {
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        let arguments = json!({
-            "saved": saved.id,
-            "rows": Value::from_iter(targets.iter().map(|target| target.row)),
-            "tokens": Value::from_iter(targets.iter().map(|target| target.token)),
-            "distribution": dist,
-        });
+        let arguments = target_arguments(saved, targets, dist);
         let masks = self.masks(allowed.iter());
         let reply = self.compute("log_probs", &arguments, bytemuck::cast_slice(&masks))?;
         let values = reply.tensor(2 * targets.len())?;
@@ -115,6 +119,42 @@ impl TorchModel {
             entropy: pair[1],
         });
         Ok(pairs.collect())
+    }
+
+    pub(super) fn score_top_k(
+        &self,
+        saved: &Handle,
+        request: &TopKRequest<'_>,
+    ) -> Result<(Vec<TokenLogProb>, TopK)> {
+        let k = request.k;
+        let mut arguments = target_arguments(saved, request.targets, &request.distribution);
+        arguments["top_k"] = json!({"k": k, "temperature": request.temperature, "has_tokens": request.tokens.is_some()});
+        let mut payload = request.tokens.unwrap_or_default().to_vec();
+        payload.extend(self.masks(request.allowed.iter()));
+        let reply = self.compute(
+            "top_k_log_probs",
+            &arguments,
+            bytemuck::cast_slice(&payload),
+        )?;
+
+        let width = 2 * k + 3;
+        let mut scored = Vec::with_capacity(request.targets.len());
+        let mut top_k = TopK::new(k);
+        for row in reply
+            .tensor(width * request.targets.len())?
+            .chunks_exact(width)
+        {
+            scored.push(TokenLogProb {
+                logprob: row[0],
+                entropy: row[1],
+            });
+            let (tokens, logprobs) = row[2..].split_at(k);
+            top_k
+                .tokens
+                .extend(tokens.iter().map(|token| *token as u32));
+            top_k.logprobs.extend(logprobs);
+        }
+        Ok((scored, top_k))
     }
 
     /// Calls `take` with the logits of the rows from `first` to `end`, in chunks.

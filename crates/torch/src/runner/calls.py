@@ -21,6 +21,7 @@ from .graphs import default_acceleration, reporting
 from .policy import Policy
 from .probe import Abilities, probe
 from .sampling import Continuation, Sampler
+from .top_k import TopK
 from .training import Pass, PassInputs, Rows, Segment, Targets, saved_score_bytes
 
 Result = TypeVar("Result")
@@ -254,6 +255,22 @@ class Calls:
         tensor = self.policy.tensor
         targets = Targets(tensor(rows), tensor(tokens), self._masks(len(rows)), Distribution(**distribution))
         return self._with_pass(saved, lambda own: own.score(targets))
+
+    def top_k_log_probs(
+        self, saved: int, rows: list[int], tokens: list[int], distribution: dict[str, Any], top_k: dict[str, Any]
+    ) -> torch.Tensor:
+        """The payload has the k tokens of each target if they are given, and then any masks."""
+        words = self._payload(torch.int32)
+        given = None
+        if top_k["has_tokens"]:
+            count = len(rows) * top_k["k"]
+            given, words = words[:count].view(len(rows), top_k["k"]).long(), words[count:]
+        masks = words.view(len(rows), -1) if len(words) else None
+
+        tensor = self.policy.tensor
+        classes = TopK(top_k["k"], top_k["temperature"], given)
+        targets = Targets(tensor(rows), tensor(tokens), masks, Distribution(**distribution), classes)
+        return self._with_pass(saved, lambda own: own.score_top_k(targets))
 
     def logits(self, saved: int, first: int, count: int) -> torch.Tensor:
         return self._with_pass(saved, lambda own: own.logits(first, count))

@@ -1,7 +1,7 @@
 """The forward and backward pass over packed sequences. The loss is computed in Rust."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -10,6 +10,7 @@ from .adapters import Adapter
 from .distribution import Distribution, unpack_masks
 from .loading import unsupported
 from .policy import Policy, masked_score
+from .top_k import TopK, class_log_probs
 
 # A chunk of logits has at most this many values.
 MAX_LOGITS = 1 << 24
@@ -149,6 +150,29 @@ class Targets:
     # The bitsets of the tokens that a grammar allows.
     masks: torch.Tensor | None
     distribution: Distribution
+    top_k: TopK | None = None
+
+    def allowed(self, chunk: slice, vocab_size: int) -> torch.Tensor | None:
+        return None if self.masks is None else unpack_masks(self.masks[chunk], vocab_size)
+
+    def min_temperature(self) -> float:
+        own = self.distribution.temperature or 1.0
+        return own if self.top_k is None else min(own, self.top_k.temperature)
+
+    def grads_by_target(self, logprob_grads: torch.Tensor) -> torch.Tensor:
+        """Puts the derivative for each target's own log-prob, and then those for its classes, into one row."""
+        count = len(self.rows)
+        if self.top_k is None:
+            return logprob_grads[:, None]
+        return torch.cat([logprob_grads[:count, None], logprob_grads[count:].view(count, self.top_k.k + 1)], 1)
+
+
+def target_scores(targets: Targets, chunk: slice, logits: torch.Tensor, allowed: torch.Tensor | None) -> torch.Tensor:
+    """Returns the log-prob and the entropy for each target of a chunk."""
+    tokens = targets.tokens[chunk]
+    log_probs = targets.distribution.log_probs(logits, allowed, tokens)
+    entropies = -(log_probs.exp() * log_probs).sum(-1, keepdim=True)
+    return torch.cat([log_probs.gather(1, tokens[:, None]), entropies], 1)
 
 
 @dataclass
@@ -191,7 +215,9 @@ class Pass:
         return hidden
 
     def _chunks(self, targets: Targets) -> Iterator[slice]:
-        size = max(1, MAX_LOGITS // self.policy.head.weight.shape[0])
+        # With top-k classes, the logits go through two softmaxes, which need twice the memory.
+        max_logits = MAX_LOGITS if targets.top_k is None else MAX_LOGITS // 2
+        size = max(1, max_logits // self.policy.head.weight.shape[0])
         return (slice(first, first + size) for first in range(0, len(targets.rows), size))
 
     def _logits(self, hidden: torch.Tensor) -> torch.Tensor:
@@ -200,9 +226,17 @@ class Pass:
         return logits
 
     def _log_probs(self, targets: Targets, chunk: slice, hidden: torch.Tensor) -> torch.Tensor:
-        logits = self._logits(hidden)
-        allowed = None if targets.masks is None else unpack_masks(targets.masks[chunk], logits.shape[1])
-        return targets.distribution.log_probs(logits, allowed, targets.tokens[chunk])
+        """Returns the log-probs that the loss depends on, in the layout of `Targets.grads_by_target`."""
+        logits = self._logits(hidden).float()
+        allowed = targets.allowed(chunk, logits.shape[1])
+        tokens = targets.tokens[chunk]
+        own = targets.distribution.log_probs(logits, allowed, tokens).gather(1, tokens[:, None])
+        top_k = targets.top_k
+        if top_k is None:
+            return own
+
+        assert top_k.tokens is not None
+        return torch.cat([own, class_log_probs(top_k.scaled_logits(logits, allowed), top_k.tokens[chunk])], 1)
 
     @torch.no_grad()
     def logits(self, first: int, count: int) -> torch.Tensor:
@@ -214,10 +248,32 @@ class Pass:
         self.inputs.targets = targets
         scores = torch.empty(len(targets.rows), 2, device=self.policy.device)
         for chunk in self._chunks(targets):
-            log_probs = self._log_probs(targets, chunk, self.hidden.index_select(0, targets.rows[chunk]))
-            scores[chunk, 0] = log_probs.gather(1, targets.tokens[chunk, None])[:, 0]
-            scores[chunk, 1] = -(log_probs.exp() * log_probs).sum(-1)
+            logits = self._logits(self.hidden.index_select(0, targets.rows[chunk]))
+            scores[chunk] = target_scores(targets, chunk, logits, targets.allowed(chunk, logits.shape[1]))
         return scores
+
+    @torch.no_grad()
+    def score_top_k(self, targets: Targets) -> torch.Tensor:
+        """Returns each target's log-prob and entropy, its k tokens and its k + 1 log-probs, [targets, 2 k + 3]."""
+        top_k = targets.top_k
+        assert top_k is not None
+        count, k, device = len(targets.rows), top_k.k, self.policy.device
+        tokens = torch.empty(count, k, dtype=torch.long, device=device) if top_k.tokens is None else top_k.tokens
+
+        results = torch.empty(count, 2 * k + 3, device=device)
+        for chunk in self._chunks(targets):
+            logits = self._logits(self.hidden.index_select(0, targets.rows[chunk]))
+            allowed = targets.allowed(chunk, logits.shape[1])
+            scores = target_scores(targets, chunk, logits, allowed)
+
+            logits = top_k.scaled_logits(logits, allowed)
+            if top_k.tokens is None:
+                tokens[chunk] = logits.topk(k).indices
+            # A vocabulary has at most 2^24 tokens, so their ids are exact in f32.
+            results[chunk] = torch.cat([scores, tokens[chunk].float(), class_log_probs(logits, tokens[chunk])], 1)
+
+        self.inputs.targets = replace(targets, top_k=replace(top_k, tokens=tokens))
+        return results
 
     def backward(self, logprob_grads: torch.Tensor) -> torch.Tensor:
         """Returns the gradient of the adapter's parameters as one vector."""
@@ -228,6 +284,7 @@ class Pass:
 
         # Checkpointed layers are recomputed, and sampling may have used another adapter in the meantime.
         self.policy.adapters.activate(self.inputs.adapter, self.inputs.dropout)
+        logprob_grads = targets.grads_by_target(logprob_grads)
         # A loss that isn't finite is no overflow of the model. The trainer skips its update, as in any type.
         if self.policy.is_fp16 and fp16.is_finite(logprob_grads):
             return self._scaled_backward(targets, logprob_grads)
@@ -235,9 +292,9 @@ class Pass:
 
     def _scaled_backward(self, targets: Targets, logprob_grads: torch.Tensor) -> torch.Tensor:
         """Scales the gradients of the head and of the decoder separately, whatever the size of the loss."""
-        # The gradients of the logits are divided by the temperature.
-        temperature = min(targets.distribution.temperature or 1.0, 1.0)
-        head_scale = fp16.HEAD_SCALE * temperature / fp16.magnitude(logprob_grads)
+        # The gradient of a logit has a term for each derivative of its row, and is divided by the temperature.
+        temperature = min(targets.min_temperature(), 1.0)
+        head_scale = fp16.HEAD_SCALE * temperature / fp16.magnitude(logprob_grads.abs().sum(-1))
         hidden_grads = self._hidden_grads(targets, logprob_grads * head_scale)
         self.policy.check_overflow(hidden_grads)
 
@@ -259,8 +316,7 @@ class Pass:
         for chunk in self._chunks(targets):
             rows = targets.rows[chunk]
             hidden = self.hidden.detach().index_select(0, rows).requires_grad_()
-            chosen = self._log_probs(targets, chunk, hidden).gather(1, targets.tokens[chunk, None])[:, 0]
-            [grads] = torch.autograd.grad(chosen, hidden, logprob_grads[chunk])
+            [grads] = torch.autograd.grad(self._log_probs(targets, chunk, hidden), hidden, logprob_grads[chunk])
             hidden_grads.index_add_(0, rows, grads.float())
         return hidden_grads
 

@@ -60,8 +60,11 @@ pub(super) fn kernel_cost(args: &Arguments<'_>, memory: &mut Memory) -> Result<O
         "sample_tokens" => bytes(4.0 * grid_x * int(2)),
         "apply_token_bitmask" => bytes(4.0 * grid_y * (int(2) + int(3))),
         "token_logprobs" => bytes((4.0 + 2.0 * is_set(7)) * grid_x * int(8)),
+        "select_top_k" => bytes(4.0 * grid_x * (int(3) + int(2))),
+        "top_k_logprobs" => bytes(4.0 * grid_x * (int(5) + 2.0 * int(4))),
 
         // The backward pass.
+        "top_k_logprobs_backward" => bytes(grid_x * (6.0 * int(7) + 8.0 * int(6))),
         "token_logprobs_backward" => bytes(6.0 * grid_x * int(4)),
         "silu_and_mul_backward" | "gelu_and_mul_backward" => lora_backward(args, 10.0),
         "lora_dropout_backward" => lora_backward(args, 6.0),

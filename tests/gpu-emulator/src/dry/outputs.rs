@@ -61,6 +61,13 @@ fn end_probabilities(median: f64, sigma: f64) -> Vec<f64> {
     probabilities
 }
 
+/// Writes the same result for each thread block of a launch.
+fn write_rows(memory: &mut Memory, address: u64, args: &Arguments<'_>, row: &[u8]) -> Result<()> {
+    let rows = row.repeat(args.grid[0] as usize);
+    memory.write(address, rows.len())?.copy_from_slice(&rows);
+    Ok(())
+}
+
 impl Outputs {
     pub(super) fn new(settings: &Settings) -> Self {
         Self {
@@ -93,11 +100,22 @@ impl Outputs {
             SAMPLE => self.sample(args, memory)?,
             "token_logprobs" => {
                 let result = [LOGPROB, ENTROPY].map(f32::to_le_bytes);
-                let results = result.as_flattened().repeat(args.grid[0] as usize);
-                memory
-                    .write(args.pointer(6), results.len())?
-                    .copy_from_slice(&results);
+                write_rows(memory, args.pointer(6), args, result.as_flattened())?;
                 *self.pass() = PassInputs::default();
+            }
+            "select_top_k" => {
+                let tokens = (0..args.int(2) as u32).flat_map(u32::to_le_bytes);
+                write_rows(memory, args.pointer(1), args, &tokens.collect::<Vec<_>>())?;
+            }
+            "top_k_logprobs" => {
+                let classes = args.int(4) as usize + 1;
+                let uniform = -(classes as f32).ln();
+                write_rows(
+                    memory,
+                    args.pointer(3),
+                    args,
+                    &uniform.to_le_bytes().repeat(classes),
+                )?;
             }
             _ => {}
         }

@@ -3,6 +3,8 @@
 //! Each check needs only a few kernels that the earlier ones didn't, so the first one that fails
 //! points at its cause. The tolerances are several times the errors of bf16 on a healthy GPU.
 
+mod top_k;
+
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use tina_model_files::{Dtype, ModelError, Result};
@@ -81,12 +83,23 @@ const INFERENCE: [(&str, f32, Check); 6] = [
     ("speculative decoding", LOGITS, Pair::speculative_decoding),
 ];
 
-const TRAINING: [(&str, f32, Check); 5] = [
+const TRAINING: [(&str, f32, Check); 8] = [
     ("the sum of all probabilities", F32, Pair::normalization),
     ("the forward pass of training", LOG_PROBS, Pair::forward),
     ("the gradient", GRADIENTS, Pair::backward),
     ("the gradient with dropout", GRADIENTS, Pair::dropout),
     ("gradient accumulation", F32, Pair::accumulation),
+    ("the top-k distribution", F32, Pair::top_k_log_probs),
+    (
+        "the selection of the top k tokens",
+        F32,
+        Pair::top_k_selection,
+    ),
+    (
+        "the gradient of distillation",
+        GRADIENTS,
+        Pair::top_k_backward,
+    ),
 ];
 
 /// Runs up to `limit` checks, and stops after the first one that fails.
@@ -415,10 +428,13 @@ impl Side {
     /// Returns the gradient of each LoRA matrix for the last forward pass.
     fn backward(&mut self) -> Result<Vec<Vec<f32>>> {
         let saved = self.saved.take().ok_or_else(|| missing("forward pass"))?;
-        let logprob_grads = signed_values(COMPLETIONS.iter().sum(), 3);
+        self.gradients(saved, &signed_values(COMPLETIONS.iter().sum(), 3))
+    }
+
+    fn gradients(&self, saved: SavedActivations, logprob_grads: &[f32]) -> Result<Vec<Vec<f32>>> {
         let mut gradients = self.decoder.gradients();
         self.decoder
-            .backward(saved, &logprob_grads, &self.adapter, &mut gradients)?;
+            .backward(saved, logprob_grads, &self.adapter, &mut gradients)?;
         let tensors = gradients
             .into_tensors(&self.adapter)?
             .ok_or_else(|| missing("gradient"))?;

@@ -39,6 +39,9 @@ fn parts_of(kernel: &str) -> &'static [Part] {
         &[Part::Trunk]
     } else if is_any(&["dequantize", "quantized_matmul", MATMUL]) {
         &[Part::Trunk, Part::Mlp, Part::Mixer]
+    } else if is_any(&["select_top_k", "top_k_logprobs"]) {
+        // Each of these is the only new kernel of its check, wherever the error seems to come from.
+        &[Part::Trunk, Part::Mlp, Part::Mixer]
     } else if is_any(&["rms_norm", "token_logprobs_backward"]) {
         // Some errors of these only show if a layer passes them on.
         &[Part::Trunk, Part::Mlp]
