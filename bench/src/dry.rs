@@ -38,6 +38,9 @@ pub(crate) struct Args {
     /// DeepSeek-R1-Distill-Qwen-1.5B. It gets a stand-in tokenizer
     #[arg(long)]
     model: Option<String>,
+    /// Use this architecture instead of teacher.source, given like --model
+    #[arg(long)]
+    teacher: Option<String>,
     /// Number of steps to train [default: 2 x algorithm.max_staleness + 3]
     #[arg(long, value_parser = clap::value_parser!(u64).range(2..))]
     steps: Option<u64>,

@@ -69,6 +69,34 @@ fn a_config_json_is_enough_to_train_on_two_gpus_and_to_kill_a_rank() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn pure_distillation_runs_the_teacher_and_the_top_k_kernels() {
+    let (folder, output) = dry_run(&[
+        "--model=config.json",
+        "--teacher=config.json",
+        "--set=teacher.source=absent",
+        "--set=teacher.top_k=8",
+        "--set=reward.0.weight=0",
+        "--set=data.pass_rate={unset=true}",
+        "--set=algorithm.completions_per_prompt=1",
+    ]);
+    assert!(output.status.success(), "{output:?}");
+    let report = fs::read_to_string(folder.path().join("report.json")).unwrap();
+    let report: Value = serde_json::from_str(&report).unwrap();
+
+    // The teacher and the policy compute the log-probs of every micro-batch.
+    let launches = |kernel: &str| {
+        report["kernels"]["training"][kernel]["launches"]
+            .as_f64()
+            .expect(kernel)
+    };
+    assert_eq!(
+        launches("top_k_logprobs"),
+        launches("select_top_k") + launches("top_k_logprobs_backward")
+    );
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn the_check_at_real_size_is_timed_although_its_results_are_invented() {
     let (_folder, output) = dry_run(&["--model=config.json"]);
     let report = String::from_utf8_lossy(&output.stdout);
@@ -85,8 +113,13 @@ fn the_check_at_real_size_is_timed_although_its_results_are_invented() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn what_cannot_be_measured_is_refused_with_a_remedy() {
-    let cases: [(&[&str], &str); 6] = [
+    let cases: [(&[&str], &str); 8] = [
         (&[], "pass its config.json to --model"),
+        (
+            &["--model=config.json", "--set=teacher.source=absent"],
+            "pass its config.json to --teacher",
+        ),
+        (&["--teacher=config.json"], "remove the flag"),
         (&["--gpu=24GB"], "give its name"),
         (&["--kill-rank=2"], "must be below 2"),
         (&["--set=run.steps=3"], "--set run.steps=4"),

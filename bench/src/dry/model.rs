@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde_json::{Map, Value, json};
-use tina_model::{CHAT_TEMPLATE, ModelConfig, ModelSource, TextModel, open_text};
+use tina_model::{CHAT_TEMPLATE, ModelConfig, ModelError, ModelSource, TextModel, open_text};
 
 use crate::{Result, gpu};
 
@@ -38,6 +38,28 @@ type Files = BTreeMap<&'static str, String>;
 pub(super) struct EmptyModel {
     pub(super) folder: PathBuf,
     pub(super) eos_token: u32,
+    /// The tokenizer and the chat template.
+    text_files: Files,
+}
+
+/// Returns the architecture of a teacher's source, or else the built-in one of the same name.
+pub(super) fn teacher_architecture(source: &str) -> Result<ModelConfig> {
+    match open_text(&source.parse()?) {
+        Ok(text) => Ok(text.config),
+        Err(error) => built_in(source, "--teacher", &error),
+    }
+}
+
+/// Finds a replacement for a source that has failed with `error`. `flag` would give one explicitly.
+fn built_in(source: &str, flag: &str, error: &ModelError) -> Result<ModelConfig> {
+    let name = source.rsplit('/').next().unwrap_or(source);
+    let Ok(config) = gpu::shape(name) else {
+        return Err(
+            format!("{error}\nTo do without {source}, pass its config.json to {flag}").into(),
+        );
+    };
+    eprintln!("note: using the built-in {name} and a stand-in tokenizer: {error}");
+    Ok(config)
 }
 
 impl EmptyModel {
@@ -48,15 +70,12 @@ impl EmptyModel {
             Ok(text) => return Self::from_text(&text),
             Err(error) => error,
         };
-        let name = source.rsplit('/').next().unwrap_or(source);
-        let Ok(config) = gpu::shape(name) else {
-            return Err(format!(
-                "{error}\nTo do without {source}, pass its config.json to --model"
-            )
-            .into());
-        };
-        eprintln!("note: using the built-in {name} and a stand-in tokenizer: {error}");
-        Self::from_architecture(&config)
+        Self::from_architecture(&built_in(source, "--model", &error)?)
+    }
+
+    /// Returns a model with this one's tokenizer, as a teacher must have, even if that is a stand-in.
+    pub(super) fn teacher(&self, config: &ModelConfig) -> Result<Self> {
+        Self::write(config, self.eos_token, self.text_files.clone())
     }
 
     fn from_text(text: &TextModel) -> Result<Self> {
@@ -88,11 +107,12 @@ impl EmptyModel {
     }
 
     /// The model stays in Tina's cache, so that only its first run has to hash gigabytes of zeros.
-    fn write(config: &ModelConfig, eos_token: u32, mut files: Files) -> Result<Self> {
+    fn write(config: &ModelConfig, eos_token: u32, text_files: Files) -> Result<Self> {
         config.check_native()?;
         let config = config.for_text();
         let mut json = config.to_hf_json()?;
         json.insert("eos_token_id".to_owned(), eos_token.into());
+        let mut files = text_files.clone();
         files.insert("config.json", json!(json).to_string());
 
         let mut hasher = DefaultHasher::new();
@@ -100,7 +120,11 @@ impl EmptyModel {
         let cache = tina_base::cache_folder()?.join("dry-run-models");
         let folder = cache.join(format!("{:016x}", hasher.finish()));
         if folder.exists() {
-            return Ok(Self { folder, eos_token });
+            return Ok(Self {
+                folder,
+                eos_token,
+                text_files,
+            });
         }
 
         fs::create_dir_all(&cache)?;
@@ -121,7 +145,11 @@ impl EmptyModel {
             thread::sleep(AGE_FOR_CACHED_DIGEST);
             tina_model::open(&ModelSource::Folder(folder.clone()))?;
         }
-        Ok(Self { folder, eos_token })
+        Ok(Self {
+            folder,
+            eos_token,
+            text_files,
+        })
     }
 }
 

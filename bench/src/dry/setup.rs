@@ -16,7 +16,10 @@ use tina_model::{DeviceName, GpuSpeed, gpu_plan::CONTEXT};
 use tina_prepare::load_config;
 use tina_results::forecast::{DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY};
 
-use super::{Args, model::EmptyModel};
+use super::{
+    Args,
+    model::{EmptyModel, teacher_architecture},
+};
 use crate::{Result, gpu};
 
 /// These keys keep a dry run on this machine, and keep evaluations out of its steps.
@@ -75,9 +78,13 @@ impl<'a> Setup<'a> {
         };
         sets.push(set_path("model.source", &model.folder));
         if let Some(source) = given.teacher_on(given.learner.device) {
+            let architecture = match &args.teacher {
+                Some(name) => gpu::shape(name)?,
+                None => teacher_architecture(source)?,
+            };
             sets.push(set_path(
                 "teacher.source",
-                &EmptyModel::from_source(source)?.folder,
+                &model.teacher(&architecture)?.folder,
             ));
         }
 
@@ -187,9 +194,14 @@ fn overrides_for_invented_text(given: &RunConfig) -> Vec<String> {
     // Invented text is never correct. A penalty on length gives the groups an advantage to train
     // on, and calls neither a program nor an LLM judge.
     let limit = given.max_tokens();
+    let weight = if given.is_pure_distillation() {
+        0.0
+    } else {
+        1.0
+    };
     let mut sets = vec![
         format!("sampling.max_tokens={limit}"),
-        format!("reward=[{{kind='soft_overlong',cache={limit}}}]"),
+        format!("reward=[{{kind='soft_overlong',cache={limit},weight={weight}}}]"),
     ];
     sets.extend(OVERRIDES.map(String::from));
     for (key, is_set) in [
@@ -212,6 +224,12 @@ fn check_supported(config: &RunConfig, args: &Args) -> Result<()> {
             "--kill-rank must be below {ranks}, the number of this config's ranks"
         )
         .into());
+    }
+    if args.teacher.is_some() && config.teacher.source.is_none() {
+        return Err(
+            "--teacher replaces teacher.source, which this config doesn't set: remove the flag"
+                .into(),
+        );
     }
     if !config.cluster.launch
         || config.rollout.workers.is_empty()

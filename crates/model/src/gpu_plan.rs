@@ -35,6 +35,10 @@ pub struct GpuPlan {
     pub slots: usize,
     /// The memory of the learner's largest micro-batch, if the learner is on this GPU.
     learning: Option<StepMemory>,
+    /// The shape of the largest micro-batch.
+    shape: PassShape,
+    /// The memory of a teacher's forward pass, which is freed before the policy's passes.
+    teacher_pass: usize,
     /// Whether the KV cache is empty while the learner trains.
     is_synchronous: bool,
 }
@@ -87,17 +91,20 @@ impl GpuPlan {
             workers: workload.workers,
             slots: workload.slots,
             learning,
+            shape,
+            teacher_pass: 0,
             is_synchronous: workload.is_synchronous,
         })
     }
 
-    /// Adds another model that the learner loads, such as a teacher.
+    /// Adds a teacher that the learner loads, and runs on each micro-batch.
     ///
     /// # Errors
     /// Fails if the GPU kernels don't support the model.
     pub fn with_model(mut self, model: &ModelConfig, dtype: Dtype) -> Result<Self, ModelError> {
-        let pass = PassMemory::on_gpu(model, dtype, None, &PassShape::default())?;
+        let pass = PassMemory::on_gpu(model, dtype, None, &self.shape)?;
         self.fixed += pass.weights;
+        self.teacher_pass = pass.forward_only();
         Ok(self)
     }
 
@@ -166,7 +173,7 @@ impl GpuPlan {
         let room = self.room(total).saturating_sub(during_update);
         let training = self
             .learning
-            .map_or(0, |step| step.peak(step.layers_kept(Some(room))));
+            .map_or(0, |step| self.learning(step.layers_kept(Some(room))));
         PeakMemory {
             total: self.fixed + kv_cache.max(training + during_update),
             fixed: self.fixed,
@@ -178,7 +185,8 @@ impl GpuPlan {
     /// Returns the learner's memory, excluding the model, if the last `kept` layers keep their
     /// activations.
     fn learning(&self, kept: usize) -> usize {
-        self.learning.map_or(0, |learning| learning.peak(kept))
+        self.learning
+            .map_or(0, |learning| learning.peak(kept).max(self.teacher_pass))
     }
 
     /// Returns the usable memory after `fixed` on a GPU of `total` bytes. 3/64 is reserved, because
@@ -197,14 +205,17 @@ mod tests {
 
     const LONGEST: usize = 2200;
 
-    /// Plans Qwen2.5-1.5B with 8 completions for each of 8 prompts.
-    fn plan(sets: &str) -> GpuPlan {
+    fn qwen_1_5b() -> ModelConfig {
         let json = serde_json::json!({
             "model_type": "qwen2", "vocab_size": 151_936, "hidden_size": 1536, "intermediate_size": 8960,
             "num_hidden_layers": 28, "num_attention_heads": 12, "num_key_value_heads": 2, "hidden_act": "silu",
             "max_position_embeddings": 32_768, "rms_norm_eps": 1e-6, "tie_word_embeddings": true,
         });
-        let model = ModelConfig::from_hf_json(&json.to_string()).unwrap();
+        ModelConfig::from_hf_json(&json.to_string()).unwrap()
+    }
+
+    /// Plans Qwen2.5-1.5B with 8 completions for each of 8 prompts.
+    fn plan(sets: &str) -> GpuPlan {
         let config = RunConfig::from_toml(&format!(
             "run = {{ name = 'run', steps = 1 }}
             model.source = 'model'
@@ -215,7 +226,7 @@ mod tests {
             {sets}"
         ));
         let workload = config.unwrap().gpu_workload(DeviceName::Cuda(0));
-        GpuPlan::new(&workload, &model, LONGEST).unwrap()
+        GpuPlan::new(&workload, &qwen_1_5b(), LONGEST).unwrap()
     }
 
     const ONE_PROCESS: &str = "rollout.workers = [{ device = 'cuda:0' }]";
@@ -258,6 +269,28 @@ mod tests {
             learner.ranks = 2
             algorithm.max_staleness = 2";
         assert_eq!(plan(two_gpus).processes, 1);
+    }
+
+    #[test]
+    fn a_wide_teacher_needs_more_memory_for_its_pass_than_the_policy() {
+        let alone = plan(&format!("{PIPELINED}\nlearner.micro_batch_tokens = 8192"));
+        let with_twin = alone.with_model(&qwen_1_5b(), Dtype::Bf16).unwrap();
+        assert!(with_twin.fixed - alone.fixed > 3_000_000_000);
+        assert_eq!(with_twin.learning(0), alone.learning(0));
+
+        // These are the widths of Qwen2.5-72B.
+        let wide = ModelConfig {
+            hidden_size: 8192,
+            intermediate_size: 29_568,
+            heads: 64,
+            kv_heads: 8,
+            ..qwen_1_5b()
+        };
+        let with_wide = alone.with_model(&wide, Dtype::Bf16).unwrap();
+        assert!(with_wide.learning(0) > alone.learning(0));
+        let total = with_wide.min_gpu_bytes();
+        let peak = with_wide.peak(total, with_wide.kv_bytes(total));
+        assert!(peak.training == with_wide.teacher_pass && peak.total <= total);
     }
 
     #[test]

@@ -96,6 +96,11 @@ impl PassMemory {
         }
     }
 
+    /// The memory in bytes of a pass that saves nothing, excluding the weights.
+    pub fn forward_only(&self) -> usize {
+        self.working + self.vocabulary + self.layer
+    }
+
     /// The memory in bytes, excluding the saved activations.
     pub fn without_activations(&self) -> usize {
         self.weights + self.working + self.vocabulary

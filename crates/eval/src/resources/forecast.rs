@@ -178,14 +178,22 @@ fn training_cost(
     if algorithm.kl_beta > 0.0 {
         seconds += reference.forward(batch);
     }
+    if config.teacher.top_k.is_some() {
+        seconds += iterations * policy.top_k_loss(batch);
+        if !config.is_pure_distillation() {
+            seconds += iterations * policy.top_k_target_grads(batch);
+        }
+    }
 
     // Each gradient is downloaded in f32, and each adapter is uploaded in bf16.
     let parameters = LoraConfig::from(&config.lora).parameter_count(&run.model);
     let mut serial_seconds =
         iterations * ((size_of::<f32>() + BF16) * parameters) as f64 / PCIE_BANDWIDTH;
-    if let Some(model) = &run.teacher {
-        // Only rank 0 has the teacher.
-        serial_seconds += micro_batches * Roofline { model, ..reference }.forward(batch);
+    if run.teacher.is_some() {
+        // Only rank 0 has a teacher with its own weights.
+        serial_seconds += micro_batches * teacher_seconds(run, policy, batch);
+    } else if config.has_teacher() && config.teacher.url.is_none() {
+        seconds += teacher_seconds(run, policy, batch);
     }
     Ok(TrainingCost {
         compute_seconds: seconds * completions * lengths.mean / batch.targets,
@@ -194,6 +202,20 @@ fn training_cost(
         serial_seconds,
         host_seconds: 0.0,
     })
+}
+
+/// Returns the time of a local teacher's pass. Its adapter is assumed to have the size of the policy's.
+fn teacher_seconds(run: &GpuRun, policy: &Roofline<'_>, batch: MicroBatch) -> f64 {
+    let section = &run.config.teacher;
+    let teacher = Roofline {
+        model: run.teacher.as_ref().unwrap_or(&run.model),
+        lora: section.adapter.as_ref().and(policy.lora),
+        ..*policy
+    };
+    match section.top_k {
+        Some(_) => teacher.forward(batch) + teacher.top_k_selection(batch),
+        None => teacher.forward(batch),
+    }
 }
 
 #[cfg(test)]
@@ -233,6 +255,23 @@ mod tests {
         // The forward pass is half of the matmuls, and a third of attention.
         let ratio = training("algorithm.kl_beta=0.04") / training("algorithm.kl_beta=0.0");
         assert!((4.0 / 3.0..1.5).contains(&ratio), "{ratio}");
+    }
+
+    #[test]
+    fn a_local_teacher_costs_a_forward_pass_and_top_k_a_little_more() {
+        let training = |keys: &[&str]| {
+            let keys = [&["algorithm.kl_beta=0.0"], keys].concat();
+            forecast_on("L40S", &paper(&keys)).training
+        };
+        let hint = "teacher.system_prompt=Think.";
+        let (alone, with_teacher) = (training(&[]), training(&[hint]));
+        let with_reference = training(&["algorithm.kl_beta=0.04"]);
+        assert!((with_teacher / with_reference - 1.0).abs() < 1e-6);
+        assert_eq!(training(&["teacher.url=http://127.0.0.1:8000/v1"]), alone);
+
+        // The LM head has a seventh of the weights, and gets a fifth matmul.
+        let ratio = training(&[hint, "teacher.top_k=32"]) / with_teacher;
+        assert!((1.03..1.15).contains(&ratio), "{ratio}");
     }
 
     #[test]

@@ -18,6 +18,9 @@ const OPTIMIZER: f64 = 3.6e-9;
 const CONVERSION_TO_BF16: f64 = 1.2e-9;
 /// The seconds for each trained token, to send it to the learner and its ranks, and to compute its loss.
 const TRAINED_TOKEN: f64 = 3e-6;
+/// The seconds that each of a teacher's top k tokens adds to that. This is the CPU time that a dry run
+/// with k = 128 needs more than one with k = 1.
+const TEACHER_TOKEN: f64 = 2e-7;
 
 /// The seconds of host work around the micro-batches of a step.
 pub(super) struct HostWork {
@@ -36,7 +39,9 @@ impl HostWork {
 
         // Rank 0 receives the gradients one after another, and the ranks load an adapter in parallel.
         let load = send + convert;
-        let mut iteration = tokens * TRAINED_TOKEN + optimize + convert;
+        let top_k =
+            f64::from(run.config.teacher.top_k.unwrap_or(0)).min(run.model.vocab_size as f64);
+        let mut iteration = tokens * (TRAINED_TOKEN + top_k * TEACHER_TOKEN) + optimize + convert;
         if cluster.ranks > 1 {
             iteration += f64::from(cluster.ranks - 1) * send + load;
         }

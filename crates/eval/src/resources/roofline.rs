@@ -121,6 +121,29 @@ impl Roofline<'_> {
         seconds + self.traffic(4.0 * F32 * parameters as f64)
     }
 
+    /// Returns the time that a teacher's forward pass adds to select its top k tokens, and to compute
+    /// their log-probs.
+    pub(super) fn top_k_selection(&self, batch: MicroBatch) -> f64 {
+        2.0 * self.logit_traffic(batch, F32)
+    }
+
+    /// Returns the time that a loss on the top k tokens adds to the forward and the backward pass. The
+    /// latter computes the logits again.
+    pub(super) fn top_k_loss(&self, batch: MicroBatch) -> f64 {
+        let chunks = self.logit_chunks(batch);
+        self.logit_traffic(batch, F32)
+            + chunks * self.logits(batch.targets / chunks, PassKind::Training)
+    }
+
+    /// Returns the time that the gradient of the targets' own log-probs adds to [`Self::top_k_loss`].
+    pub(super) fn top_k_target_grads(&self, batch: MicroBatch) -> f64 {
+        self.logit_traffic(batch, F32 + BF16)
+    }
+
+    fn logit_traffic(&self, batch: MicroBatch, bytes_per_logit: f64) -> f64 {
+        self.traffic(batch.targets * self.model.vocab_size as f64 * bytes_per_logit)
+    }
+
     fn launch(&self, bytes: f64, flops: f64) -> f64 {
         self.traffic(bytes).max(flops / self.speed.flops)
     }

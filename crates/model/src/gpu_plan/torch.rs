@@ -36,7 +36,13 @@ impl TorchPlan {
         let parameters = workload.lora.parameter_count(decoder.config());
         let training = if workload.trains && !workload.is_synchronous {
             let gradients = gpu_gradient_bytes(parameters, workload.completions_per_step);
-            pass.working + pass.vocabulary + pass.activations(0) + gradients
+            let own = pass.working + pass.vocabulary + pass.activations(0) + gradients;
+            // A teacher's pass comes first. Its activations are assumed to grow with the hidden size.
+            let teacher_hidden = teacher.map_or(0, |teacher| teacher.hidden_size);
+            own.max(
+                pass.vocabulary
+                    + pass.working * teacher_hidden / decoder.config().hidden_size.max(1),
+            )
         } else {
             0
         };

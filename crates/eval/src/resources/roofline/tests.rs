@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tina_gpu_emulator::dry::{self, Phase, Settings, TraceReader};
 use tina_model::{
     Adapter, AllowedTokens, BlockFormat, Decoder, Device, DeviceName, Distribution, Dropout,
-    ForwardOptions, LoadOptions, MapWeights, PackedRows, SampleSpec, SavePolicy,
+    ForwardOptions, LoadOptions, MapWeights, PackedRows, SampleSpec, SavePolicy, TopKRequest,
 };
 
 use super::*;
@@ -118,6 +118,61 @@ impl Case<'_> {
         }
     }
 
+    fn check_distillation(&mut self) {
+        const K: usize = 8;
+        let batch = MicroBatch::new(PROMPT as f64, COMPLETION as f64, COMPLETION as f64 / 2.0);
+        let mut rows = PackedRows::new();
+        let targets = rows.push_group(&[1; PROMPT], &[&[2; COMPLETION]]).concat();
+        let mut request = TopKRequest {
+            targets: &targets,
+            allowed: &[],
+            distribution: Distribution::FULL,
+            temperature: 1.0,
+            k: K,
+            tokens: None,
+        };
+
+        let mut saved = self
+            .decoder
+            .forward(&rows, None, &ForwardOptions::default())
+            .unwrap();
+        let (_, selected) = self.decoder.top_k_log_probs(&mut saved, &request).unwrap();
+        let teacher = Roofline {
+            lora: None,
+            ..self.roofline
+        };
+        self.assert_counted(
+            "teacher",
+            Phase::Training,
+            teacher.forward(batch) + teacher.top_k_selection(batch),
+        );
+
+        request.tokens = Some(&selected.tokens);
+        let policy = self.roofline;
+        let pure = policy.forward(batch) + policy.backward(batch, 0.0) + policy.top_k_loss(batch);
+        let with_rewards = pure + policy.top_k_target_grads(batch);
+        let options = ForwardOptions {
+            save: SavePolicy::ALL,
+            dropout: None,
+        };
+        for (name, target_grad, forecast) in [
+            ("distillation", 0.0, pure),
+            ("with rewards", 1.0, with_rewards),
+        ] {
+            let decoder = &self.decoder;
+            let mut saved = decoder
+                .forward(&rows, Some(self.adapter), &options)
+                .unwrap();
+            decoder.top_k_log_probs(&mut saved, &request).unwrap();
+            let mut grads = vec![target_grad; targets.len()];
+            grads.resize(targets.len() * (K + 2), 1.0);
+            decoder
+                .backward(saved, &grads, self.adapter, &mut decoder.gradients())
+                .unwrap();
+            self.assert_counted(name, Phase::Training, forecast);
+        }
+    }
+
     fn check_decoding(&mut self) {
         let adapter = Some(self.adapter);
         let mut cache = self.decoder.new_cache(SEQUENCES, 2 * COMPLETION).unwrap();
@@ -216,6 +271,7 @@ fn check_all_families(folder: &Path) {
         };
         case.check_decoding();
         case.check_training();
+        case.check_distillation();
     }
 }
 
