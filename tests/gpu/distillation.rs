@@ -60,6 +60,24 @@ fn slow_two_gpus_distil_like_the_cpu() {
     bench.assert_no_gpu_faults();
 }
 
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_no_step_is_distilled_on_a_gpu_whose_top_k_gradient_is_wrong() {
+    let bench = bench_with_teacher();
+    let options = [&PURE_DISTILLATION[..], &["--device=cuda:0"]].concat();
+    let defect = ("TINA_GPU_EMULATOR_SPOIL", "top_k_logprobs_backward:term");
+    let ended = bench.up_with("wrong", &options, &[defect]).finish();
+    assert_eq!(ended.status, Some(1), "{}", ended.stderr);
+    assert!(
+        ended
+            .stderr
+            .contains("the kernel `top_k_logprobs_backward`"),
+        "{}",
+        ended.stderr
+    );
+    assert!(bench.steps("wrong").is_empty());
+}
+
 /// `.ci/torch` selects tests by this module's name.
 mod torch {
     use super::*;

@@ -117,16 +117,6 @@ fn slow_a_defect_in_the_4_bit_embedding_is_noticed_and_named() {
     }
 }
 
-#[test]
-#[ignore = "slow; .ci/nightly runs it"]
-fn slow_a_defect_in_a_kernel_of_distillation_is_noticed_and_named() {
-    let bench = bench();
-    let kernels = ["select_top_k", "top_k_logprobs", "top_k_logprobs_backward"];
-    for (kernel, defect) in kernels.into_iter().zip(DEFECTS) {
-        assert_eq!(miss(&bench, "auto", kernel, defect), None);
-    }
-}
-
 /// Changes to `config.json`, each with a weight type. Together they need every kernel.
 fn families() -> Vec<(Value, &'static str)> {
     let grouped = json!({ "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 64 });

@@ -109,10 +109,18 @@ impl Decoder {
     /// # Errors
     /// Fails like [`Decoder::load`], or if the GPU computes wrong results.
     pub fn load_verified(model: &OpenedModel, options: &LoadOptions) -> Result<Self> {
+        Self::load_with_self_test(model, options, cuda::Coverage::Common)
+    }
+
+    pub(crate) fn load_with_self_test(
+        model: &OpenedModel,
+        options: &LoadOptions,
+        coverage: cuda::Coverage,
+    ) -> Result<Self> {
         let config = &model.text.config;
         let is_compared = match &options.device {
             Device::Cpu => false,
-            Device::Cuda(gpu) => cuda::pass_self_test(gpu, config, options)?,
+            Device::Cuda(gpu) => cuda::pass_self_test(gpu, config, options, coverage)?,
             Device::Torch(hardware) => *hardware != Hardware::Cpu && config.transformers.is_none(),
         };
         let decoder = Self::load(config, &*model.weights, options)?;

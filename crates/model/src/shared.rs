@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use tina_base::device::DeviceName;
 use tina_model_files::{BatchSizes, Dtype, OpenedModel, Result};
 
-use crate::{Adapter, Decoder, Device, LoadOptions, lock};
+use crate::{Adapter, Decoder, Device, LoadOptions, cuda::Coverage, lock};
 
 /// The models that this process has loaded, keyed by digest, device and dtype.
 static LOADED: Mutex<Vec<(String, Weak<Decoder>)>> = Mutex::new(Vec::new());
@@ -48,7 +48,11 @@ impl Decoder {
             dtype,
             ..LoadOptions::for_training(Device::open(device)?)
         };
-        let decoder = Arc::new(Self::load_verified(model, &options)?);
+        let coverage = match sizes.training {
+            Some(training) if training.has_top_k => Coverage::WithTopK,
+            _ => Coverage::Common,
+        };
+        let decoder = Arc::new(Self::load_with_self_test(model, &options, coverage)?);
         // The check precedes sharing, so that nobody measures the free memory while it runs.
         decoder.check_for_run(model, sizes)?;
         loaded.push((key, Arc::downgrade(&decoder)));

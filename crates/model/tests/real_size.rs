@@ -27,6 +27,7 @@ fn sizes(sequence_tokens: usize, decoding_rows: usize, micro_batch_tokens: usize
         sequence_tokens,
         decoding_rows,
         training: Some(TrainingSizes {
+            has_top_k: false,
             micro_batch_tokens: Some(micro_batch_tokens),
             sequences: 32,
         }),

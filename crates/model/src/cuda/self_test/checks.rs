@@ -83,12 +83,15 @@ const INFERENCE: [(&str, f32, Check); 6] = [
     ("speculative decoding", LOGITS, Pair::speculative_decoding),
 ];
 
-const TRAINING: [(&str, f32, Check); 8] = [
+const TRAINING: [(&str, f32, Check); 5] = [
     ("the sum of all probabilities", F32, Pair::normalization),
     ("the forward pass of training", LOG_PROBS, Pair::forward),
     ("the gradient", GRADIENTS, Pair::backward),
     ("the gradient with dropout", GRADIENTS, Pair::dropout),
     ("gradient accumulation", F32, Pair::accumulation),
+];
+
+const TOP_K: [(&str, f32, Check); 3] = [
     ("the top-k distribution", F32, Pair::top_k_log_probs),
     (
         "the selection of the top k tokens",
@@ -102,6 +105,9 @@ const TRAINING: [(&str, f32, Check); 8] = [
     ),
 ];
 
+/// This many checks precede those of `TOP_K`.
+pub(super) const COMMON_CHECKS: usize = INFERENCE.len() + TRAINING.len();
+
 /// Runs up to `limit` checks, and stops after the first one that fails.
 pub(super) fn run(
     gpu: &Arc<Gpu>,
@@ -109,10 +115,14 @@ pub(super) fn run(
     options: &LoadOptions,
     limit: usize,
 ) -> Result<Vec<CheckResult>> {
-    let training: &[_] = if options.train { &TRAINING } else { &[] };
+    let mut checks = INFERENCE.to_vec();
+    if options.train {
+        checks.extend(TRAINING.into_iter().chain(TOP_K));
+    }
+
     let mut pair = Pair::new(miniature, options)?;
     let mut results = Vec::new();
-    for &(name, tolerance, check) in INFERENCE.iter().chain(training).take(limit) {
+    for (name, tolerance, check) in checks.into_iter().take(limit) {
         let (error, launched) = gpu.trace(|| check(&mut pair));
         let result = CheckResult {
             name,

@@ -30,11 +30,19 @@ pub struct SelfTestReport {
     pub seconds: f64,
 }
 
+/// Whether the self-test includes the kernels that only `teacher.top_k` needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Coverage {
+    Common,
+    WithTopK,
+}
+
 /// Runs the self-test before a model is loaded. Returns false if the user has turned it off.
 pub(crate) fn pass_self_test(
     gpu: &Gpu,
     config: &ModelConfig,
     options: &LoadOptions,
+    coverage: Coverage,
 ) -> Result<bool> {
     if !GpuSwitches::from_environment()?.self_test {
         gpu.add_warning(
@@ -42,7 +50,7 @@ pub(crate) fn pass_self_test(
         );
         return Ok(false);
     }
-    let report = self_test(config, options)?;
+    let report = run_self_test(config, options, coverage)?;
     info!(seconds = report.seconds, "the GPU has passed its self-test");
     Ok(true)
 }
@@ -56,13 +64,25 @@ pub(crate) fn pass_self_test(
 /// # Errors
 /// Fails if no fallback agrees with the CPU, or if a kernel faults. The error names the kernel.
 pub fn self_test(config: &ModelConfig, options: &LoadOptions) -> Result<SelfTestReport> {
+    run_self_test(config, options, Coverage::WithTopK)
+}
+
+fn run_self_test(
+    config: &ModelConfig,
+    options: &LoadOptions,
+    coverage: Coverage,
+) -> Result<SelfTestReport> {
     let Device::Cuda(gpu) = &options.device else {
         return Err(ModelError::Unsupported("a self-test of the CPU".into()));
     };
     CudaModel::check(config)?;
     let started = Instant::now();
     let mut miniature = Miniature::like(config)?;
-    let mut checks = pass_checks(gpu, &miniature, options, usize::MAX)?;
+    let count = match coverage {
+        Coverage::Common => checks::COMMON_CHECKS,
+        Coverage::WithTopK => usize::MAX,
+    };
+    let mut checks = pass_checks(gpu, &miniature, options, count)?;
     if matches!(options.dtype, Dtype::Blocks(_)) {
         // Tina quantizes an embedding to 8 bits, but uses a GGUF file's 4 bits as they are. That
         // needs another kernel, whose errors show in the first check.

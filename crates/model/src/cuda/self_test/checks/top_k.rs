@@ -10,7 +10,7 @@ use crate::{
 };
 
 const TEMPERATURE: f32 = 0.9;
-const TARGETS: usize = 2;
+const TARGETS: usize = 4;
 /// The k tokens are one in this many of the vocabulary, so that errors in them and in the rest show alike.
 const TOKEN_STRIDE: usize = 4;
 
@@ -24,7 +24,7 @@ struct ShortPass<'a> {
 impl<'a> ShortPass<'a> {
     fn new(side: &'a Side, save: SavePolicy) -> Result<Self> {
         let mut rows = PackedRows::new();
-        let targets = rows.push_group(&side.tokens(2, 7), &[&side.tokens(TARGETS, 8)]);
+        let targets = rows.push_group(&side.tokens(4, 7), &[&side.tokens(TARGETS, 8)]);
         let options = ForwardOptions {
             save,
             dropout: None,
