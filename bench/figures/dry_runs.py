@@ -5,13 +5,15 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from experiments import Experiment, set_options
-from tables import Table
+from experiments import ROOT, Experiment, set_options
+from tables import RESULTS, Table, load
 
 DATASET = "deepscaler.jsonl"
 PAPER_MODEL = "DeepSeek-R1-Distill-Qwen-1.5B"
 TWO_GPUS = "deploy/two-gpus.toml"
 RECIPE = "deploy/recipes/open_rs2.toml"
+RECIPE_COLUMN = "`open_rs2.toml`, synchronous"
+DISTILLATION = "deploy/recipes/distill_justrl.toml"
 FORECAST_CASES = [("Qwen2.5-0.5B", "L40S"), (PAPER_MODEL, "L40S"), (PAPER_MODEL, "H100")]
 CONCURRENT_RUNS = 2
 STALENESSES = [0, 4]
@@ -58,8 +60,25 @@ def measure_cost(experiment: Experiment) -> Table:
     model = f"--model={PAPER_MODEL}"
     pipelined = summary(dry_run(experiment, "two-gpus", [TWO_GPUS, model, "--steps=17", "--kill-rank=1"]))
     recipe = summary(dry_run(experiment, "recipe", [RECIPE, model, "--steps=4"]))
-    head = ["Two emulated L40S", "`open_rs2.toml`, synchronous", "`two-gpus.toml`, pipelined"]
+    head = ["Two emulated L40S", RECIPE_COLUMN, "`two-gpus.toml`, pipelined"]
     return Table(head, [[name, recipe[name], pipelined[name]] for name in pipelined])
+
+
+def measure_distillation_cost(experiment: Experiment) -> Table:
+    """Takes the figures of `open_rs2` from the stored table, so measure `gpu_cost` first if it is outdated."""
+    # The teacher has the architecture of the policy.
+    arguments = [DISTILLATION, f"--model={PAPER_MODEL}", f"--teacher={PAPER_MODEL}", "--steps=4"]
+    *per_step, (steps, cost) = summary(dry_run(experiment, "distillation", arguments)).items()
+
+    stored = load(ROOT / RESULTS / "gpu_cost.json")
+    rows = [[name, stored.table.row(name)[RECIPE_COLUMN], value] for name, value in per_step]
+    recipe_steps, recipe_cost, _ = stored.table.rows[-1]
+    rows.append(["steps", recipe_steps.split()[0], steps.split()[0]])
+    rows.append(["all steps, modelled", recipe_cost, cost])
+
+    head = ["Two emulated L40S", RECIPE_COLUMN, "`distill_justrl.toml`, synchronous"]
+    note = f"The figures of `open_rs2.toml` are those of `gpu_cost`, {stored.provenance.build()}."
+    return Table(head, rows, [note])
 
 
 def compare(experiment: Experiment, model: str, card: str, staleness: int) -> tuple[float, float]:

@@ -79,6 +79,7 @@ TABLES = {
     ),
     "trl_replay": Benchmark(trl_replay.measure),
     "gpu_cost": Benchmark(dry_runs.measure_cost, (dry_runs.DATASET,)),
+    "distillation_cost": Benchmark(dry_runs.measure_distillation_cost, (dry_runs.DATASET,)),
     "forecast": Benchmark(dry_runs.measure_forecast, (dry_runs.DATASET,)),
     "paper_shape": Benchmark(paper_shape.measure),
     "gsm8k_race": Benchmark(gsm8k_race.measure, (gsm8k_race.DATASET,)),

@@ -50,6 +50,22 @@ const PAPER: [(&str, Numbers); 19] = [
     ),
 ];
 
+/// This recipe isn't one of the paper's.
+const DISTILLATION: &str = "distill_justrl";
+
+#[test]
+fn the_distillation_recipe_trains_the_papers_adapter_from_the_teacher_alone() {
+    let (config, paper) = (recipe(DISTILLATION), recipe("open_rs2"));
+    assert!(config.is_pure_distillation() && config.teacher.top_k.is_some());
+    assert_eq!(config.model.source, paper.model.source);
+    assert_eq!(config.lora.rank, paper.lora.rank);
+    assert_eq!(config.lora.target_modules, paper.lora.target_modules);
+    assert_eq!(
+        config.learner_devices(),
+        [DeviceName::Cuda(0), DeviceName::Cuda(1)]
+    );
+}
+
 #[test]
 fn recipe_files_match_the_tested_recipes_and_the_readme() {
     let files: BTreeSet<String> = std::fs::read_dir(folder())
@@ -67,7 +83,8 @@ fn recipe_files_match_the_tested_recipes_and_the_readme() {
         })
         .filter(|name| name != "base")
         .collect();
-    let known: BTreeSet<String> = PAPER.iter().map(|(name, _)| (*name).to_owned()).collect();
+    let mut known: BTreeSet<String> = PAPER.iter().map(|(name, _)| (*name).to_owned()).collect();
+    known.insert(DISTILLATION.to_owned());
     assert_eq!(files, known);
     let table = std::fs::read_to_string(folder().join("README.md")).expect("README.md");
     for name in known {

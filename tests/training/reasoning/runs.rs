@@ -190,7 +190,11 @@ fn slow_every_recipe_takes_a_step() {
         );
         fs::write(bench.path("run.toml"), config).unwrap();
         let name = recipe.file_stem().unwrap().to_str().unwrap();
-        let summary = bench.up(name, &["--device", "cpu"]).finish().summary();
+        let mut options = vec!["--device", "cpu"];
+        if name.starts_with("distill") {
+            options.extend(["--set", "teacher.source=model"]);
+        }
+        let summary = bench.up(name, &options).finish().summary();
         assert_eq!(summary["accuracy_after"], 1.0, "{name}");
         assert!(
             bench.steps(name)[0].learner.unwrap().tokens_trained > 0,
