@@ -3,7 +3,7 @@
 
 use std::{
     error::Error,
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -208,16 +208,19 @@ impl EventLoop {
             return Ok(());
         }
         let path = self.config_path();
-        let Ok(text) = fs::read_to_string(&path) else {
-            return Ok(());
+        let edited = match fs::read_to_string(&path) {
+            Ok(text) => RunConfig::from_toml(&text).map_err(|error| error.to_string()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            // An editor may have saved it in another encoding.
+            Err(error) => Err(error.to_string()),
         };
 
-        let edits = match RunConfig::from_toml(&text) {
+        let edits = match edited {
             Ok(edited) => {
                 let lost = SettingChange::lost_edits(&self.config, &edited, updated);
                 Vec::from_iter(lost.iter().map(ToString::to_string))
             }
-            Err(error) => vec![error.to_string()],
+            Err(problem) => vec![problem],
         };
         if edits.is_empty() {
             return Ok(());
