@@ -74,6 +74,8 @@ def draw_config(rng: Random) -> Settings:
     for key, (probability, values) in FEATURES.items():
         if rng.random() < probability:
             config[key] = rng.choice(values)
+    if "teacher.system_prompt" in config and rng.random() < 0.5:
+        config["teacher.top_k"] = 4
 
     sft_steps = rng.choice([0, 0, 0, 0, 2, config["run.steps"]])
     if sft_steps:

@@ -3,6 +3,7 @@
 mod advantage_function;
 mod advice;
 mod distillation;
+mod distillation_top_k;
 mod exploration;
 mod metrics;
 mod pass_rates;

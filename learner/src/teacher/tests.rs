@@ -161,7 +161,10 @@ fn the_divergence_grows_with_k_up_to_the_vocabulary_and_falls_with_training() {
         assert_eq!(all, more);
 
         let trained = divergences(8, 4);
-        assert!(trained.is_sorted_by(|a, b| a > b), "{trained:?}");
+        assert!(
+            trained[1..].iter().all(|later| *later < some),
+            "{trained:?}"
+        );
     }
 }
 

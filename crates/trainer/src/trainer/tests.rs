@@ -193,3 +193,23 @@ fn masked_tokens_have_no_log_prob_and_no_gradient() {
         "{difference}"
     );
 }
+
+#[test]
+fn a_teacher_s_top_tokens_are_in_the_policy_s_vocabulary_even_if_its_own_is_padded() {
+    let config = ModelConfig::from_hf_json(&MODEL.replace(": 40", ": 72")).unwrap();
+    let weights = MapWeights::random(&config, 3).unwrap();
+    let options = LoadOptions::for_sampling(tina_model::Device::Cpu);
+    let teacher = FrozenModel::Other {
+        decoder: &Decoder::load(&config, &weights, &options).unwrap(),
+        adapter: None,
+    };
+
+    let sequences = [TrainingSequence::new([1, 2], [3, 4, 5])];
+    let output = trainer().frozen_log_probs(teacher, Some(100), &sequences);
+    let top_k = &output.unwrap().top_k[0];
+    assert_eq!((top_k.k, top_k.positions()), (40, 3));
+    assert!(top_k.tokens.iter().all(|token| *token < 40));
+
+    let listed = top_k.logprobs_at(2)[..40].iter();
+    assert!((listed.map(|logprob| logprob.exp()).sum::<f32>() - 1.0).abs() < 1e-5);
+}
