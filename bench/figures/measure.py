@@ -18,6 +18,7 @@ import ablations
 import baselines
 import code_reward
 import dips
+import distillation
 import dry_runs
 import gradient_filter
 import gsm8k
@@ -102,6 +103,7 @@ TABLES = {
     "code_reward": Benchmark(code_reward.measure, code_reward.DATASETS),
     "learning_untuned": Benchmark(learning.measure_untuned),
     "learning": Benchmark(learning.measure, (ASDIV,)),
+    "distillation": Benchmark(distillation.measure, (ASDIV,)),
     "letters_longer": Benchmark(letters_longer.measure),
     "ranks": Benchmark(ablations.measure_ranks, (ASDIV,)),
     "ablations": Benchmark(ablations.measure, (ASDIV,)),
