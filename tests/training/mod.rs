@@ -7,6 +7,7 @@ mod distillation_top_k;
 mod exploration;
 mod metrics;
 mod pass_rates;
+mod pure_distillation;
 mod reasoning;
 mod remote_teacher;
 mod sft_then_rl;

@@ -1,6 +1,8 @@
 //! `tina try`: samples the initial policy on a config's first examples, to predict whether training
 //! will work.
 
+mod teacher;
+
 use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::Serialize;
@@ -9,7 +11,7 @@ use tina_config::overrides_with_devices;
 use tina_detect::instruction::capitalized;
 use tina_eval::{Advice, Trial, TrialCompletion, TrialOptions, try_out};
 use tina_prepare::load_config;
-use tina_results::{Completion, RewardValue, questions, statistics::Estimate};
+use tina_results::{Completion, RewardValue, questions, statistics::Estimate, words};
 use tina_reward::calls::display_reference;
 use tina_scoring::TestCheck;
 
@@ -29,6 +31,9 @@ const ANSWER: usize = 300;
 /// The base model, with the adapter of lora.init_from if there is one, is prompted with the first
 /// training examples, using the sampling settings of training. Nothing is trained. The completions are cached: running the command again is instant,
 /// and a run with data.pass_rate reuses them.
+///
+/// A [teacher] is sampled on the same examples and compared with the student, unless it is a server.
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Config file of the run, or `quickstart` for the built-in example
@@ -58,6 +63,8 @@ struct TrialReport {
     /// The completions that each reward couldn't score, if there are any.
     unscored: BTreeMap<String, Unscored>,
     answers: Vec<ShownCompletion>,
+    #[serde(skip)]
+    is_pure_distillation: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -81,6 +88,11 @@ struct ShownCompletion {
     reasons: BTreeMap<String, String>,
     metrics: BTreeMap<String, f64>,
     judged: bool,
+    /// The teacher's first completion for the same example.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    teacher_answer: Option<String>,
+    #[serde(skip)]
+    is_measured: bool,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -96,6 +108,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     }
     arguments::check_rewards(&config, &args.config).await?;
     let launch = config.cluster.launch;
+    let is_pure_distillation = config.is_pure_distillation();
     let view = RunDisplay::for_evaluation(args.json, Default::default(), launch);
     let options = TrialOptions { config, launch };
     let tried = view.during(|events, stops| try_out(options, events, stops));
@@ -115,6 +128,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         mean_metrics: means(values(&trial).flat_map(RewardValue::named_metrics)),
         unscored: unscored(&trial),
         answers: answers(&trial),
+        is_pure_distillation,
         trial,
     };
     if args.json {
@@ -145,9 +159,14 @@ fn metrics(completion: &Completion) -> BTreeMap<String, f64> {
     rewards.flat_map(RewardValue::named_metrics).collect()
 }
 
-/// Iterates over the rewards of all completions, except those for other examples.
+/// Iterates over the rewards of all completions, except those for other examples or for bare prompts.
 fn values(trial: &Trial) -> impl Iterator<Item = &RewardValue> {
-    let answers = trial.examples.iter().flat_map(|example| &example.answers);
+    let examples = if trial.is_measured {
+        &trial.examples[..]
+    } else {
+        &[]
+    };
+    let answers = examples.iter().flat_map(|example| &example.answers);
     let rewards = answers.flat_map(|answer| &answer.completion.rewards);
     rewards.filter(|reward| !reward.is_inapplicable)
 }
@@ -193,6 +212,14 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
+fn shortened(answer: &str) -> String {
+    let answer = one_line(answer);
+    match answer.char_indices().nth(ANSWER) {
+        Some((end, _)) => format!("{}…", &answer[..end]),
+        None => answer,
+    }
+}
+
 fn reward_text(name: &str, value: Option<f64>) -> String {
     match value {
         Some(value) => format!("{name} {value:.3}"),
@@ -226,6 +253,8 @@ fn answers(trial: &Trial) -> Vec<ShownCompletion> {
                 reasons: reasons(&answer.completion),
                 metrics: metrics(&answer.completion),
                 judged: answer.completion.judged,
+                teacher_answer: teacher::first_answer(trial, &example.prompt),
+                is_measured: trial.is_measured,
             });
         }
     };
@@ -240,17 +269,26 @@ fn answers(trial: &Trial) -> Vec<ShownCompletion> {
     shown
 }
 
+fn line(share: f64, what: &str) -> String {
+    format!("{:>5.0} %  {what}\n", 100.0 * share)
+}
+
+fn likely(share: Estimate) -> String {
+    let [low, high] = [share.low, share.high].map(|share| 100.0 * share);
+    format!("likely {low:.0} to {high:.0} %")
+}
+
 fn text(report: &TrialReport, args: &Args) -> String {
     let trial = &report.trial;
-    let line = |share: f64, what: &str| format!("{:>5.0} %  {what}\n", 100.0 * share);
-    let likely = |share: Estimate| {
-        let [low, high] = [share.low, share.high].map(|share| 100.0 * share);
-        format!("likely {low:.0} to {high:.0} %")
-    };
-    let (problems, samples) = (report.problems, trial.samples);
-    let mut text = format!("{problems} examples, {samples} completions each:\n");
-    let right = format!("correct ({})", likely(trial.right));
-    text += &line(trial.right.mean, &right);
+    let samples = words::count(trial.samples.into(), "completion");
+    let mut text = format!("{} examples, {samples} each:\n", report.problems);
+    if trial.teacher.is_some() {
+        text += "The student:\n";
+    }
+    if trial.is_measured {
+        let right = format!("correct ({})", likely(trial.right));
+        text += &line(trial.right.mean, &right);
+    }
     let limit = format!("truncated by sampling.max_tokens = {}", trial.max_tokens);
     text += &line(trial.truncated_share, &limit);
     // Only a verifier extracts answers. Other rewards can just decline to score.
@@ -259,17 +297,24 @@ fn text(report: &TrialReport, args: &Args) -> String {
     } else {
         "unscored"
     };
-    text += &line(trial.unreadable_share, unreadable);
+    if trial.is_measured {
+        text += &line(trial.unreadable_share, unreadable);
+    }
     if let Some(signal) = trial.groups_with_signal {
         let is_warmed_up = trial.warmup_steps > 0;
         let when = if is_warmed_up { " after SFT" } else { "" };
         let (likely, all) = (likely(signal), trial.completions_per_prompt);
+        let by = if trial.teacher.is_some() {
+            " by their rewards"
+        } else {
+            ""
+        };
         let what = format!(
-            "of groups will give a learning signal in the first ten steps{when} ({likely}); in the others, \
+            "of groups will give a learning signal{by} in the first ten steps{when} ({likely}); in the others, \
              all {all} completions score the same"
         );
         text += &line(signal.mean, &what);
-    } else {
+    } else if !report.is_pure_distillation {
         text += "Training would use none of these examples: data.pass_rate filters them out\n";
     }
     if !report.mean_rewards.is_empty() {
@@ -281,6 +326,9 @@ fn text(report: &TrialReport, args: &Args) -> String {
     for (name, unscored) in &report.unscored {
         let (count, reason) = (unscored.completions, one_line(&unscored.first_reason));
         text += &format!("Unscored by {name}: {count} completions. The first: {reason}\n");
+    }
+    if let Some(teacher) = &trial.teacher {
+        text += &teacher::text(teacher);
     }
     for shown in &report.answers {
         text += &format!("\n{shown}\n");
@@ -346,6 +394,7 @@ fn advice(advice: &Advice, args: &Args) -> String {
 impl std::fmt::Display for ShownCompletion {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let verdict = match (self.correct, self.truncated, self.readable) {
+            _ if !self.is_measured => "student",
             (true, ..) => "correct",
             _ if !self.judged => "unscored",
             (_, true, _) => "truncated",
@@ -358,13 +407,15 @@ impl std::fmt::Display for ShownCompletion {
             Some((at, _)) => format!("…{}", &question[at..]),
             None => question,
         };
-        let answer = one_line(&self.answer);
-        let answer = match answer.char_indices().nth(ANSWER) {
-            Some((end, _)) => format!("{}…", &answer[..end]),
-            None => answer,
-        };
+        let answer = shortened(&self.answer);
         let right = one_line(&display_reference(&self.right_answer));
         write!(f, "{question}\n  {verdict}: {answer}")?;
+        let of_teacher = self.teacher_answer.as_deref().map(shortened);
+        let of_teacher = of_teacher.map_or(String::new(), |text| format!("\n  teacher: {text}"));
+        if !self.is_measured {
+            return f.write_str(&of_teacher);
+        }
+
         if !self.rewards.is_empty() {
             let rewards = self.rewards.iter();
             let rewards: Vec<String> = rewards
@@ -378,6 +429,7 @@ impl std::fmt::Display for ShownCompletion {
         if !self.metrics.is_empty() {
             write!(f, "\n  metrics: {}", number_list(&self.metrics))?;
         }
+        f.write_str(&of_teacher)?;
         if self.correct || right.is_empty() {
             return Ok(());
         }

@@ -60,7 +60,7 @@ fn fields(record: &StepRecord, steps: u64, remaining_seconds: f64) -> Vec<(Prior
     } else if let Some((mean, deviation)) = reward {
         let [mean, deviation] = format_rewards([mean, deviation]);
         fields.push((Main, format!("reward {mean} ± {deviation}")));
-    } else {
+    } else if !record.is_pure_distillation() {
         fields.push((Main, "unscored".to_owned()));
     }
 
@@ -69,6 +69,9 @@ fn fields(record: &StepRecord, steps: u64, remaining_seconds: f64) -> Vec<(Prior
         fields.push((Main, labeled(record, Metric::GroupsWithoutSignal, 0)));
     }
     fields.push((Main, labeled(record, Metric::TeacherKl, 3)));
+    if record.is_pure_distillation() {
+        fields.push((Main, labeled(record, Metric::Accuracy, 0)));
+    }
     fields.push((Main, labeled(record, Metric::Entropy, 2)));
     fields.push((Main, labeled(record, Metric::Kl, 4)));
     fields.push((Detail, labeled(record, Metric::CompletionTokensMean, 1)));
@@ -111,10 +114,12 @@ fn labeled(record: &StepRecord, metric: Metric, decimals: usize) -> String {
 }
 
 /// Returns one text field for each reward function, or an empty list if the fields would only
-/// repeat the step's mean reward.
+/// repeat the step's mean reward, or the accuracy that pure distillation shows instead.
 fn reward_fields(record: &StepRecord) -> Vec<String> {
     if let [only] = record.rewards.as_slice()
-        && let Some(mean) = record.get(Metric::RewardMean)
+        && let Some(mean) = record
+            .get(Metric::RewardMean)
+            .or(record.get(Metric::Accuracy))
         && (only.mean - mean).abs() < 1e-6
         && only.not_judged == 0
     {
@@ -122,6 +127,10 @@ fn reward_fields(record: &StepRecord) -> Vec<String> {
     }
     let mut fields = Vec::new();
     for reward in &record.rewards {
+        // A verifier has nothing to report about bare prompts.
+        if scored_mean(reward).is_none() && reward.not_judged == 0 {
+            continue;
+        }
         let mut field = reward.name.replace(char::is_control, " ");
         if let Some(mean) = scored_mean(reward) {
             let decimals = reward_decimals([mean]) - 1;

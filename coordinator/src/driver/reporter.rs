@@ -489,6 +489,12 @@ fn log_step(record: &StepRecord) {
             let [reward] = format_rewards([reward]);
             format!("reward {reward}, length {length:.1}")
         }
+        (Some(length), None) if record.is_pure_distillation() => {
+            match record.get(Metric::TeacherKl) {
+                Some(kl) => format!("teacher KL {kl:.3}, length {length:.1}"),
+                None => format!("length {length:.1}"),
+            }
+        }
         (Some(length), None) => format!("unscored, length {length:.1}"),
         (None, _) => match record.get(Metric::Loss) {
             Some(loss) => format!("SFT loss {loss:.3}"),

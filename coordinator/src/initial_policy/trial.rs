@@ -9,12 +9,12 @@ use tina_model::TextModel;
 use tina_prepare::{
     EarlierStart, Inputs, LocalDevices, fill_unset,
     initial_policy::{
-        InitialAdapter, InitialPolicy, Measurement, ROUND, TRIAL_EXAMPLES, TRIAL_SAMPLES,
+        InitialAdapter, InitialPolicy, Measurement, ROUND, TRIAL_EXAMPLES, TeacherPolicy,
         trial_measurement,
     },
     run_unless_stopped,
 };
-use tina_results::Completion;
+use tina_results::{Completion, words};
 use tokio::sync::{mpsc, watch};
 
 use super::sampling;
@@ -28,13 +28,17 @@ pub struct TrialInputs {
     pub config: RunConfig,
     pub text: TextModel,
     pub data: Dataset,
+    teacher: Option<TeacherPolicy>,
     workers: WorkerSettings,
 }
 
 /// The sampled examples and their scored completions. A group's number is the index of its prompt.
 pub struct TrialSamples {
     pub prompts: Vec<Arc<Prompt>>,
+    pub completions_per_example: u32,
     pub completions: Vec<Arc<Completion>>,
+    /// The teacher's completions for the same prompts, unless it is a server or the run has none.
+    pub teacher_completions: Option<Vec<Arc<Completion>>>,
 }
 
 impl TrialInputs {
@@ -62,7 +66,11 @@ impl TrialInputs {
             let _ = events.send(RunEvent::Note(warning));
         }
         fill_unset(&mut config, &text, &data);
+
+        let (run, student) = (config.clone(), text.clone());
+        let open_teacher = move || TeacherPolicy::open(&run, &student);
         Ok(Self {
+            teacher: run_unless_stopped(shutdown, open_teacher).await?,
             config,
             text,
             data,
@@ -84,24 +92,46 @@ impl TrialInputs {
             earlier_run: None,
         };
         let (measurement, _) = trial_measurement(policy, &self.data);
-        if measurement.done()?.is_none() {
-            let examples = measurement.data.held_out_len();
-            let with = if adapter.is_some() {
-                " with the adapter of lora.init_from"
-            } else {
-                ""
-            };
-            notify(RunEvent::Note(format!(
-                "sampling {}{with} on {examples} examples, {TRIAL_SAMPLES} completions each",
-                self.config.model.source
-            )));
+        let mut name = self.config.model.source.clone();
+        if adapter.is_some() {
+            name += " with the adapter of lora.init_from";
         }
+        let completions = self
+            .complete(&name, &measurement, &self.text, &notify, shutdown)
+            .await?;
 
-        let journal =
-            sampling::complete(&measurement, &self.text, &self.workers, notify, shutdown).await?;
+        let mut teacher_completions = None;
+        if let Some(teacher) = &self.teacher {
+            let own = teacher.measurement(&measurement);
+            let sampling = self.complete("the teacher", &own, &teacher.text, &notify, shutdown);
+            teacher_completions = Some(sampling.await?);
+        }
         Ok(TrialSamples {
             prompts: measurement.data.held_out(TRIAL_EXAMPLES),
-            completions: journal.batch(RoundId::eval(ROUND))?,
+            completions_per_example: measurement.config.eval.samples,
+            completions,
+            teacher_completions,
         })
+    }
+
+    /// Returns the completions of a measurement. `name` tells the user which model is sampled.
+    async fn complete(
+        &self,
+        name: &str,
+        measurement: &Measurement,
+        text: &TextModel,
+        notify: &impl Fn(RunEvent),
+        shutdown: &mut watch::Receiver<StopRequests>,
+    ) -> Result<Vec<Arc<Completion>>, CoordinatorError> {
+        if measurement.done()?.is_none() {
+            let examples = measurement.data.held_out_len();
+            let samples = words::count(measurement.config.eval.samples.into(), "completion");
+            notify(RunEvent::Note(format!(
+                "sampling {name} on {examples} examples, {samples} each"
+            )));
+        }
+        let journal =
+            sampling::complete(measurement, text, &self.workers, notify, shutdown).await?;
+        Ok(journal.batch(RoundId::eval(ROUND))?)
     }
 }

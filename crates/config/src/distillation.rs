@@ -1,8 +1,9 @@
 //! Pure distillation, in which the teacher is the only learning signal, and the keys that don't suit it.
 
 use tina_config_schema::ConfigReader;
+use tina_reward::{Reward, Verifier};
 
-use crate::{KlIn, RunConfig};
+use crate::{BadRows, KlIn, RunConfig};
 
 impl RunConfig {
     /// Whether the RL steps learn from the teacher alone. Their rewards only measure, so the completions
@@ -14,6 +15,34 @@ impl RunConfig {
             && !has_weighted_reward
             && !self.has_environment()
             && self.algorithm.advantage_path.is_none()
+    }
+
+    /// Whether every row to which `reward` applies must have a reference answer.
+    pub fn requires_references(&self, reward: &Reward) -> bool {
+        let Some(verifier) = reward.kind.rule().verifier() else {
+            return false;
+        };
+        // A reward for selected rows is meant for those with answers, and the empty reference of
+        // function calling means that no call is expected.
+        let is_selective = !reward.filter.is_empty() || reward.sources.is_some();
+        is_selective || verifier == Verifier::ToolCalls || !self.trains_on_bare_prompts()
+    }
+
+    /// Whether `eval.reward` can measure the completions of an example with this reference answer.
+    pub fn can_measure(&self, reference: &str) -> bool {
+        let Some(reward) = self.reward.get(self.eval_reward()) else {
+            return true;
+        };
+        let has_verifier = reward.kind.rule().verifier().is_some();
+        !reference.is_empty() || !has_verifier || self.requires_references(reward)
+    }
+
+    fn trains_on_bare_prompts(&self) -> bool {
+        // Earlier releases skipped such rows as bad ones, and their configs must train on the same examples.
+        let is_of_earlier_release =
+            self.teacher.top_k.is_none() && self.algorithm.completions_per_prompt > 1;
+        let skips_them = self.data.bad_rows == BadRows::Skip && is_of_earlier_release;
+        self.is_pure_distillation() && self.data.pass_rate.is_none() && !skips_them
     }
 }
 

@@ -96,6 +96,13 @@ impl RunConfig {
         commands(&mut self.clone()).any(|(_, command)| !command.is_empty())
     }
 
+    /// Looks in `folder` for the programs' files that aren't in the current folder.
+    pub fn find_programs_in(&mut self, folder: &Path) {
+        for (_, command) in commands(self) {
+            find_files(command, folder);
+        }
+    }
+
     /// Returns the files that the commands of reward programs and environments name, each with the
     /// config key of its command.
     pub fn program_files(&self) -> Vec<(String, PathBuf)> {

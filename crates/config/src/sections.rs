@@ -249,7 +249,8 @@ section! {
         /// Several fields that form the question together, instead of question_field, such as the
         /// features of a table. Each field that has a value becomes a line `name: value`.
         question_fields: Vec<String> = Vec::new();
-        /// Field with the reference answer (the target). It is looked up like question_field.
+        /// Field with the reference answer (the target). It is looked up like question_field. Pure
+        /// distillation also trains on rows without one, and `""` reads none.
         answer_field: String = String::from("answer");
         /// Several fields that form the target together, instead of answer_field: the fields of a
         /// `record`, one flag for each label of `labels`, or the references of `text` and `rewrite`.

@@ -348,6 +348,7 @@ impl Runs {
             "best": best,
             "measure": measure,
             "has_accuracy": measure.has_accuracy(),
+            "is_pure_distillation": config.is_some_and(|config| config.is_pure_distillation()),
             "notes": notes,
             "now": now,
             "about": about,

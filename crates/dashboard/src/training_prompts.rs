@@ -135,6 +135,14 @@ fn histories(run: &OpenRun, last_step: u64) -> Result<Vec<PromptHistory>, Dashbo
     let are_tasks = run.config.as_ref().is_some_and(RunConfig::has_environment);
     let mut prompts = Vec::new();
     for ([name, text, reference], groups) in by_example {
+        // The bare prompts of pure distillation would all be listed as never solved.
+        if run
+            .config
+            .as_ref()
+            .is_some_and(|config| !config.can_measure(&reference))
+        {
+            continue;
+        }
         let question = if are_tasks { task_text(&text) } else { text };
         prompts.push(PromptHistory {
             name,

@@ -102,8 +102,8 @@ function section(run, group, shown) {
   const unscored = group.samples.length - judged.length;
   const isTask = group.samples.some((one) => one.episode);
   const results = [
-    judged.length && (isTask || run.measure === 'reward') && `mean reward ${figure(mean)}`,
-    judged.length && !isTask && run.has_accuracy && `${right} of ${group.samples.length} correct`,
+    judged.length && (isTask || run.measure === 'reward') && !run.is_pure_distillation && `mean reward ${figure(mean)}`,
+    group.samples.some((one) => isMeasured(one, run)) && !isTask && run.has_accuracy && `${right} of ${group.samples.length} correct`,
     unscored && `${unscored} unscored`,
     group.replaced && 'replaced by dynamic sampling, and not trained on',
   ];
@@ -116,7 +116,7 @@ function section(run, group, shown) {
       'header',
       {},
       el('h3', {}, folded(group.question)),
-      !isTask && el('span', {}, 'reference answer: ', el('b', {}, group.gold)),
+      !isTask && (group.gold !== '' || !run.is_pure_distillation) && el('span', {}, 'reference answer: ', el('b', {}, group.gold)),
       el('span', { class: 'soft' }, results.filter(Boolean).join(', ')),
       toggle,
     ),
@@ -142,20 +142,32 @@ function cards(run, group, samples) {
   });
 }
 
+/** Pure distillation also trains on completions that no reward could score. */
+const isMeasured = (one, run) => one.judged && (!run.is_pure_distillation || Object.values(one.rewards).some((value) => value != null));
+
 /** Says whether a completion is correct. A graded reward below the highest one isn't called incorrect. */
 function verdictOf(one, run) {
   if (one.correct) return run.has_accuracy ? 'correct' : null;
+  if (run.is_pure_distillation && !isMeasured(one, run)) return null;
   return one.why ?? (one.judged && run.measure !== 'reward' ? 'incorrect' : null);
 }
 
 function card(one, run) {
-  const kind = one.judged ? (one.correct && run.has_accuracy ? 'is-right' : '') : 'not-judged';
+  const kind = isMeasured(one, run) ? (one.correct && run.has_accuracy ? 'is-right' : '') : 'not-judged';
   const { episode } = one;
   // The first of an episode is its reward itself, the others are metrics.
   const parts = Object.entries(one.rewards).slice(episode ? 1 : 0);
   const each = parts.map(([name, value]) => `${name} ${value == null ? 'unscored' : figure(value)}`).join(', ');
   const verdict = episode ? episode.reason : verdictOf(one, run);
   const metrics = Object.entries(one.metrics).map(([name, value]) => `${name} ${figure(value)}`);
+  // In pure distillation, the weighted sum and the advantage are always 0.
+  const total = run.is_pure_distillation
+    ? [el('b', {}, isMeasured(one, run) ? each : 'not measured')]
+    : [
+        el('b', {}, one.judged ? figure(one.reward) : 'unscored'),
+        parts.length > (episode ? 0 : 1) ? ` (${each})` : '',
+        one.advantage != null && el('span', { class: 'advantage' }, ` · advantage ${one.advantage > 0 ? '+' : ''}${figure(one.advantage)}`),
+      ];
   const answers = episode?.conversations.flat().length;
   const box = el(
     'article',
@@ -163,15 +175,13 @@ function card(one, run) {
     el(
       'p',
       {},
-      el('b', {}, one.judged ? figure(one.reward) : 'unscored'),
-      parts.length > (episode ? 0 : 1) ? ` (${each})` : '',
-      one.advantage != null && el('span', { class: 'advantage' }, ` · advantage ${one.advantage > 0 ? '+' : ''}${figure(one.advantage)}`),
+      ...total,
       el('span', { class: 'soft' }, ` · ${one.tokens} tokens${episode ? ` in ${answers} turn${answers === 1 ? '' : 's'}` : ''}${one.truncated ? ', truncated' : ''}`),
       one.unfinished_reasoning ? el('span', { class: 'soft' }, ', ends inside its reasoning') : '',
     ),
     el(
       'p',
-      { class: episode ? null : one.correct ? 'right' : one.judged ? 'wrong' : 'soft' },
+      { class: episode ? null : one.correct ? 'right' : isMeasured(one, run) ? 'wrong' : 'soft' },
       [one.answer != null && `extracted answer ${one.answer}`, verdict].filter(Boolean).join(': '),
     ),
     ...Object.entries(episode ? {} : one.reasons).map(([name, reason]) => el('p', { class: 'soft reason' }, `${name}: ${reason}`)),

@@ -54,6 +54,9 @@ const DECLARED = Object.fromEntries(DECLARATIONS.map((declaration) => [declarati
 const REWARD_METRIC = DECLARED['reward_mean'];
 
 /** @type {Metric} */
+const TEACHER_KL_METRIC = { ...DECLARED['learner.teacher_kl'], isResult: true };
+
+/** @type {Metric} */
 const ACCURACY_METRIC = { ...DECLARED['evals.accuracy'], interval: [DECLARED['evals.accuracy_low'].read, DECLARED['evals.accuracy_high'].read] };
 
 /** Returns the declared metrics that have a title, results first. The two above have places of their own. */
@@ -151,7 +154,9 @@ function rewardParts(runs, ofSteps) {
   const titled = (/** @type {string} */ kind) => (/** @type {typeof means[0]} */ metric) => asResult(metric, `${kind}: ${metric.keys[1]}`);
   // An environment's reward is the whole reward, and the other values are its metrics.
   if (runs.every(hasEnvironment)) return means.filter(({ keys }) => keys[1] !== 'environment').map(titled('Metric'));
-  return means.length > 1 ? means.map(titled('Reward')) : [];
+  // In pure distillation, no chart of the total shows a lone reward.
+  const hasGradedMeasure = runs.some((run) => run.is_pure_distillation && run.measure === 'reward');
+  return means.length > 1 || hasGradedMeasure ? means.map(titled('Reward')) : [];
 }
 
 /**
@@ -178,6 +183,16 @@ function heldOutMetrics(runs, ofEvals) {
 }
 
 /**
+ * Returns what the runs optimise. A fork into pure distillation may have inherited steps with a reward.
+ * @param {any[]} runs
+ */
+function objectiveMetrics(runs) {
+  if (!runs.some((run) => run.is_pure_distillation)) return [REWARD_METRIC];
+  const hasReward = runs.some((run) => !run.is_pure_distillation || run.steps.some(REWARD_METRIC.read));
+  return hasReward ? [TEACHER_KL_METRIC, REWARD_METRIC] : [TEACHER_KL_METRIC];
+}
+
+/**
  * Returns all metrics of the runs, the main ones first.
  * @param {any[]} runs
  * @returns {Metric[]}
@@ -186,9 +201,11 @@ function allMetrics(runs) {
   const ofSteps = recordedMetrics(runs, 'steps');
   const ofEvals = recordedMetrics(runs, 'evals');
   const evaluated = [...heldOutMetrics(runs, ofEvals), ...suiteMetrics(runs, ofEvals)];
-  const main = [REWARD_METRIC, ...evaluated, ...rewardParts(runs, ofSteps), ...rewardsByDataset(ofSteps), ...titledMetrics(), ...DERIVED_METRICS];
+  const objectives = objectiveMetrics(runs);
+  const others = titledMetrics().filter(({ field }) => !objectives.some((metric) => metric.field === field));
+  const main = [...objectives, ...evaluated, ...rewardParts(runs, ofSteps), ...rewardsByDataset(ofSteps), ...others, ...DERIVED_METRICS];
 
-  const shown = new Set([...main.map((metric) => metric.field), 'evals.accuracy_low', 'evals.accuracy_high']);
+  const shown = new Set([REWARD_METRIC.field, ...main.map((metric) => metric.field), 'evals.accuracy_low', 'evals.accuracy_high']);
   const minor = [...ofSteps, ...ofEvals].filter((metric) => !shown.has(metric.field));
   // A list may have hundreds of items, such as labels, so their fields come last.
   const isInList = (/** @type {Metric} */ metric) => Number(metric.title.includes('['));

@@ -91,6 +91,7 @@ function line(run, at) {
   const now = run.state === 'running' && run.now;
   const last = run.evals.at(-1);
   const reward = last?.reward;
+  const teacherKl = run.is_pure_distillation && run.steps.length ? TEACHER_KL_METRIC.read(run.steps.at(-1)) : null;
   const isUnscored = last?.accuracy === null;
   const digits = (value) => (Math.abs(value) < 0.01 ? figure(value) : value.toFixed(3));
   const interval = ({ mean, low, high }) => `${digits(mean)} (${digits(low)} to ${digits(high)})`;
@@ -98,6 +99,7 @@ function line(run, at) {
   const parts = [
     `step ${progress(run)}`,
     phase,
+    teacherKl !== null && `teacher KL ${digits(teacherKl)}`,
     reward && `held-out reward ${interval(reward)}`,
     isUnscored && 'the latest evaluation is unscored',
     last && !reward && !isUnscored && `accuracy ${percent(last.accuracy)} (${percent(last.accuracy_low)} to ${percent(last.accuracy_high)})`,

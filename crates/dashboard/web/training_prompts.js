@@ -62,7 +62,7 @@ class TrainingPromptsView {
   /** @param {TrainingPrompts} answer */
   draw(answer) {
     if (!answer.total) {
-      this.summary.textContent = 'No training step has scored completions yet. SFT on a dataset samples none.';
+      this.summary.textContent = 'No training step has scored completions yet. SFT on a dataset samples none, and a verifier needs reference answers.';
       return;
     }
     const meaning = this.run.has_accuracy ? '' : ' The reward is graded, and a completion counts as correct if eval.reward gives it 1 or more.';
@@ -76,7 +76,8 @@ class TrainingPromptsView {
       return;
     }
 
-    const titles = ['Prompt', 'ID', 'Reference answer', 'Accuracy over time', 'Correct', 'First reward', 'Last reward'];
+    const titles = ['Prompt', 'ID', 'Reference answer', 'Accuracy over time', 'Correct'];
+    if (!this.run.is_pure_distillation) titles.push('First reward', 'Last reward');
     const head = el('thead', {}, el('tr', {}, titles.map((title) => el('th', {}, title))));
     const body = el('tbody', {}, shown.prompts.map((prompt) => trainingPromptRow(this.run, prompt)));
     const prompts = el('div', { class: 'scroll' }, el('table', { class: 'prompts' }, head, body));
@@ -122,7 +123,8 @@ function trainingPromptRow(run, { name, question, reference, groups }) {
   const sum = (/** @type {'correct' | 'scored'} */ key) => groups.reduce((total, group) => total + group[key], 0);
   const accuracies = groups.map((group) => group.correct / group.scored);
   const history = strip(groups.map((group) => group.step), accuracies, { range: [0, 1], format: percent, preposition: 'in' });
-  const numbers = [`${sum('correct')} of ${sum('scored')}`, ...ends.map((group) => figure(group.reward))];
+  const numbers = [`${sum('correct')} of ${sum('scored')}`];
+  if (!run.is_pure_distillation) numbers.push(...ends.map((group) => figure(group.reward)));
 
   const button = el('button', { class: 'link question problem', 'aria-expanded': 'false' }, question);
   const cells = [button, name, folded(reference), history].map((cell) => el('td', {}, cell));

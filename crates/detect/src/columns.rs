@@ -362,7 +362,7 @@ impl Columns {
             .is_some_and(|target| target.kind == *kind)
     }
 
-    fn add_filters(&mut self, request: &Request, table: &Table) {
+    pub(crate) fn add_filters(&mut self, request: &Request, table: &Table) {
         if let Some(given) = &request.filter {
             self.filters.clone_from(given);
         } else if !(self.needs_rl && self.layout.is_some()) {

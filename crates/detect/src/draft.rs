@@ -1,6 +1,8 @@
 //! Chooses the settings of a config. `inspection` reads the whole dataset, and `text` renders the
-//! result.
+//! result. `distillation` adapts them to a teacher, and `inheritance` takes those of the teacher's run.
 
+mod distillation;
+mod inheritance;
 mod inspection;
 mod text;
 
@@ -11,7 +13,7 @@ use tina_data::{Example, ProgressCallback};
 use tina_model_files::TextModel;
 use tina_reward::task::{TaskName, json_schema};
 
-use self::inspection::Inspection;
+use self::{distillation::Distillation, inspection::Inspection};
 use crate::{
     DetectError, Located, RewardFile, RewardFunction, TargetKind,
     columns::Columns,
@@ -94,6 +96,7 @@ pub struct Draft {
     rewards: Rewards,
     /// Whether the user has named the reward, which then stays the only one.
     has_given_reward: bool,
+    distillation: Option<Distillation>,
 }
 
 /// The keys that limit lengths. `None` keeps a key's default.
@@ -122,8 +125,8 @@ pub fn run_name(name: &str) -> String {
 }
 
 impl Method {
-    fn choose(data: &Inspection, columns: &Columns, model: &TextModel) -> Self {
-        let kind = &data.target.kind;
+    fn choose(data: &Inspection, found: &Located, model: &TextModel) -> Self {
+        let (kind, columns) = (&data.target.kind, &found.columns);
         let template = model.chat.as_ref().map_or("", |chat| chat.text());
         let is_prompted_to_reason = data.own_instruction == OwnInstruction::Reasoning
             && !kind.has_own_task()
@@ -148,8 +151,9 @@ impl Method {
             needs_no_reward && !has_thoughts && template.contains("enable_thinking");
         let has_think_tags = model.tokenizer.reply_format().think_tags().is_some();
         let thinks = has_think_tags && !skips_thinking && !kind.has_own_task();
+        let suits_sft = needs_no_reward || may_use_sft && *kind == TargetKind::Choice && !thinks;
         Self {
-            uses_sft: needs_no_reward || may_use_sft && *kind == TargetKind::Choice && !thinks,
+            uses_sft: suits_sft && found.request.teacher.is_none(),
             skips_thinking,
             reasons: thinks || is_prompted_to_reason,
         }
@@ -234,7 +238,7 @@ impl Draft {
             .extend(instruction.notes.iter().cloned().chain(leaks));
 
         let (read, request) = (&data.survey.read, &found.request);
-        let method = Method::choose(&data, &found.columns, model);
+        let method = Method::choose(&data, &found, model);
         let stats = data.stats(model)?;
         let sft = method.uses_sft.then(|| stats.schedule());
         let held_out = sft.as_ref().map(|schedule| schedule.held_out);
@@ -251,7 +255,7 @@ impl Draft {
             .tools
             .as_deref()
             .map(|file| from_folder_of(out, file));
-        Ok(Self {
+        let mut draft = Self {
             name: to.run_name.clone(),
             model: from_folder_of(out, to.model_source)?,
             is_small_model: model.config.is_small(),
@@ -262,7 +266,7 @@ impl Draft {
             held_out,
             sft,
             rl_steps: RL_STEPS,
-            bad_row: read.report.first_bad.first().map(ToString::to_string),
+            bad_row: data.first_bad_row(&found, room)?,
             tools: tools.transpose()?,
             has_one_tool_list: has_one_tool_list(&read.examples),
             prompt_format: data.prompt_format,
@@ -274,9 +278,12 @@ impl Draft {
             reasons: method.reasons,
             rewards: Rewards::choose(&found, &data.target.kind, to),
             has_given_reward: request.reward.is_some(),
+            distillation: None,
             columns: found.columns,
             target: data.target,
-        })
+        };
+        draft.distill(request, &found.table, to)?;
+        Ok(draft)
     }
 
     /// Says how the dataset was understood, in a line for each decision.
@@ -298,11 +305,19 @@ impl Draft {
             Some(_) => {
                 "method: supervised fine-tuning (SFT); without the config's [sft] section, it is GRPO"
             }
+            None if self.distillation.is_some() => {
+                "method: on-policy distillation from the teacher"
+            }
             None => "method: GRPO",
         };
-        let mut lines = vec![layout, task, method.to_owned()];
+        let mut lines = vec![layout];
+        if !self.inherits_task() {
+            lines.push(task);
+        }
+        lines.push(method.to_owned());
         lines.extend(self.columns.notes.iter().cloned());
         lines.extend(self.rewards.notes.iter().cloned());
+        lines.extend(self.distillation.iter().flat_map(|own| own.notes.clone()));
         lines
     }
 

@@ -12,6 +12,8 @@
 //! 4. [`Draft`] chooses the settings, with `schedule` and `recipe` for supervised fine-tuning (SFT),
 //!    `prompts` for the template and `rewards` for the rewards, and renders the config.
 //!
+//! With a [`Teacher`], the references are optional, and only serve evaluations.
+//!
 //! If a second reading of the columns is nearly as likely as the best, [`Located::doubt`] has both. If
 //! no reading is safe to go on with, detection stops with [`Unsure`].
 
@@ -36,7 +38,10 @@ mod schedule;
 mod splits;
 mod survey;
 mod table;
+mod teacher;
 mod traces;
+
+use std::sync::Arc;
 
 use tina_config::Repair;
 use tina_reward::task::TaskName;
@@ -47,6 +52,7 @@ pub use self::{
     kind::TargetKind,
     locate::{Located, locate},
     rewards::{RewardFile, RewardFunction},
+    teacher::{Teacher, TeacherRun},
 };
 
 /// A dataset, and what the user has said about it. Everything else is detected.
@@ -68,4 +74,6 @@ pub struct Request {
     pub filter: Option<Vec<String>>,
     /// The value of `data.repairs`.
     pub repairs: Vec<Repair>,
+    /// With a teacher, the config is for pure distillation.
+    pub teacher: Option<Arc<Teacher>>,
 }

@@ -73,7 +73,10 @@ impl Located {
     fn new(request: Request) -> Result<Self, DetectError> {
         let source: Source = request.source.parse()?;
         let mut table = Table::read(&source, Repairs::from_list(&request.repairs))?;
-        let mut columns = traces::detect_columns(&request, &source, &mut table);
+        let mut columns = match &request.teacher {
+            Some(teacher) => teacher.detect_columns(&request, &source, &mut table),
+            None => traces::detect_columns(&request, &source, &mut table),
+        };
         // A warning about the file often says why a column is missing.
         if let Err(DetectError::Unsure(unsure)) = &mut columns {
             for warning in &table.warnings {

@@ -39,6 +39,22 @@ pub(crate) struct Rewards {
 }
 
 impl Rewards {
+    pub(crate) fn from_toml(toml: String) -> Self {
+        Self {
+            toml,
+            file: None,
+            notes: Vec::new(),
+        }
+    }
+
+    /// Leaves the rewards only for measuring.
+    pub(crate) fn remove_weights(&mut self) {
+        let header = "[[reward]]\n";
+        let unweighted =
+            format!("{header}# With weight 0, this reward only measures.\nweight = 0\n");
+        self.toml = self.toml.replace(header, &unweighted);
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.toml
             .lines()
@@ -48,19 +64,11 @@ impl Rewards {
 
     pub(crate) fn choose(found: &Located, kind: &TargetKind, to: &Destination<'_>) -> Self {
         if !kind.is_for_checker() {
-            return Self {
-                toml: built_in(kind).to_owned(),
-                file: None,
-                notes: Vec::new(),
-            };
+            return Self::from_toml(built_in(kind).to_owned());
         }
         let columns = &found.columns;
         if *kind == TargetKind::Tests {
-            return Self {
-                toml: code(&columns.answer),
-                file: None,
-                notes: Vec::new(),
-            };
+            return Self::from_toml(code(&columns.answer));
         }
         let config = to.config;
         let stem = config.file_stem().unwrap_or_default().to_string_lossy();

@@ -107,6 +107,7 @@ fn beside_traces(
         .max_by_key(|trace| (trace.name.starts_like(&answer), trace.volume))?;
 
     let is_for_rl = request.reward.is_some()
+        || request.teacher.is_some()
         || layouts::declared(table).is_some_and(|layout| layout.purpose != Purpose::Target);
     let is_wanted = match request.task {
         Some(task) => task != TaskName::Answer && task != TaskName::Document,
@@ -126,7 +127,7 @@ fn beside_traces(
     if is_wanted && !found.needs_rl {
         train_on(trace, &mut found);
         found.add_code_contexts(table);
-    } else {
+    } else if request.teacher.is_none() {
         found.notes.push(unused_note(trace));
     }
     for other in traces.iter().filter(|other| other.path != trace.path) {
@@ -224,6 +225,8 @@ fn with_worked_solutions(
         && let Some(solution) = solution
     {
         train_on(solution, &mut found);
+    } else if request.teacher.is_some() {
+        // A teacher writes its own reasoning, so the dataset's is no loss.
     } else if let Some(replies) = replies {
         found.notes.push(unused_note(replies));
     } else if is_bare && found.target.is_none() {

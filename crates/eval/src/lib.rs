@@ -23,5 +23,8 @@ pub use self::{
         AccuracyChange, AdapterReport, EvaluationOptions, EvaluationPlan, EvaluationReport,
         EvaluationResult, RunArgument, SuiteExamples, SuiteReport, evaluate,
     },
-    trial::{Advice, Trial, TrialCompletion, TrialExample, TrialOptions, try_out},
+    trial::{
+        Advice, TeacherTrial, TeacherVerdict, Trial, TrialCompletion, TrialExample, TrialOptions,
+        try_out,
+    },
 };

@@ -7,7 +7,7 @@ declare_metrics! {
     // Rewards and learning signal
 
     /// The mean reward of the step's scored completions. A completion's reward is the weighted sum
-    /// of its reward functions.
+    /// of its reward functions. It is unmeasured in pure distillation, whose rewards have no weight.
     RewardMean("reward_mean", Number, Finite, Rewards) {
         title: "Reward",
         chart: Chart::Result,

@@ -43,7 +43,16 @@ impl StepRecord {
 
     /// Whether the step has completions, and none of them was scored.
     pub fn is_unscored(&self) -> bool {
-        self.has_completions() && self.get(Metric::RewardMean).is_none()
+        self.has_completions()
+            && self.get(Metric::RewardMean).is_none()
+            && !self.is_pure_distillation()
+    }
+
+    /// Whether the step's completions were usable without a reward, because the teacher is the only signal.
+    pub fn is_pure_distillation(&self) -> bool {
+        let is_usable = self.get(Metric::UnscoredShare) == Some(0.0)
+            && self.no_signal != v1::NoSignal::NotJudged;
+        self.has_completions() && is_usable && self.get(Metric::RewardMean).is_none()
     }
 
     /// Whether the adapter is unchanged because the gradient wasn't finite.

@@ -14,6 +14,7 @@ pub fn describe_data(
     note: impl Fn(String),
 ) -> Result<(), PrepareError> {
     note(data.summary());
+    missing_references(config, data).map(&note);
     for suite in data.suites() {
         let scorer = if suite.is_benchmark() {
             "the answer verifier"
@@ -60,6 +61,31 @@ pub fn describe_data(
         note(format!("skipped: {row}"));
     }
     Ok(())
+}
+
+/// Says what pure distillation does with the examples that have no reference answer.
+fn missing_references(config: &RunConfig, data: &Dataset) -> Option<String> {
+    if config.can_measure("") {
+        return None;
+    }
+    let bare = data
+        .train()
+        .filter(|prompt| prompt.reference.text().is_empty());
+    let (bare, all) = (bare.count(), data.train_len());
+    if bare == all && data.held_out_len() == 0 {
+        return Some(
+            "no example has a reference answer, so nothing is evaluated, and only the divergence from the \
+             teacher is measured; for an accuracy, set data.held_out_source to a dataset with answers, or \
+             add a [[reward]] with weight = 0 that needs none"
+                .to_owned(),
+        );
+    }
+    (bare > 0).then(|| {
+        format!(
+            "{bare} of the {all} training examples have no reference answer; they are trained on, and \
+             left out of the accuracy"
+        )
+    })
 }
 
 /// Warns if the adapter of `lora.init_from` was trained on the run's held-out examples.

@@ -50,6 +50,6 @@ pub use self::{
     sft::sft_examples,
     start::StartOptions,
     stopping::run_unless_stopped,
-    teacher::{PromptPrefixes, TeacherError},
+    teacher::{PromptPrefixes, TeacherError, check_teacher_model},
     weight_type::widest_that_fits,
 };

@@ -59,12 +59,17 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), TeacherE
 
     let source: ModelSource = source.parse().map_err(TeacherError::Model)?;
     let teacher = tina_model::open_text(&source).map_err(TeacherError::Model)?;
+    check_teacher_model(text, &teacher)
+}
+
+/// Checks that a teacher's model can score the tokens of the policy, whose model is `text`.
+pub fn check_teacher_model(text: &TextModel, teacher: &TextModel) -> Result<(), TeacherError> {
     if !text.tokenizer.has_same_tokens(&teacher.tokenizer) {
         return Err(TeacherError::ModelVocabulary);
     }
     // Compare as sets, because model files list stop tokens in any order.
     let ends = |text: &TextModel| BTreeSet::from_iter(text.stop_token_ids.clone());
-    if ends(&teacher) != ends(text) {
+    if ends(teacher) != ends(text) {
         return Err(TeacherError::StopTokens);
     }
     Ok(())

@@ -1,9 +1,11 @@
 //! Computes the records of steps and evaluations from their completions. The coordinator's metrics are
 //! measured here, apart from the times that the scheduler knows.
 //!
-//! - [`step`] computes a step's record, and `sources` its reward on each dataset.
+//! - [`step`] computes a step's record, and `sources` its reward on each dataset. `distillation` adapts
+//!   it to a run that learns from its teacher alone.
 //! - [`evaluation`] computes an evaluation's figures, and [`suites`] divides one into its suites.
 
+mod distillation;
 pub mod evaluation;
 #[cfg(test)]
 mod properties;

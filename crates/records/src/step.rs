@@ -18,7 +18,7 @@ use tina_results::{
 use tina_run::journal::Counters;
 use tina_scheduler::StepDone;
 
-use super::sources::reward_by_source;
+use super::{distillation, sources::reward_by_source};
 
 /// What a step's metrics depend on besides the step.
 pub struct StepContext<'a> {
@@ -47,7 +47,11 @@ pub fn step_record(
     record.sources = reward_by_source(prompts, &sampled);
     add_rewards(&mut record.metrics, &sampled);
     add_completions(&mut record.metrics, &sampled);
-    add_correctness(&mut record, &sampled, context);
+    if context.config.is_pure_distillation() {
+        distillation::restate(&mut record, prompts, &sampled, context);
+    } else {
+        add_correctness(&mut record, &sampled, context);
+    }
     record
 }
 
@@ -77,16 +81,12 @@ fn add_batch(
     config: &RunConfig,
 ) {
     let comparison = Comparison::new(config);
-    if config.is_pure_distillation() {
-        record.no_signal = no_teacher_signal(batch, config);
-    } else {
-        let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
-        let without_signal = share(batch.iter().map(is_alike));
-        record
-            .metrics
-            .set(Metric::GroupsWithoutSignal, without_signal);
-        record.no_signal = no_signal(batch, &comparison, config.algorithm.mask_truncated);
-    }
+    let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
+    let without_signal = share(batch.iter().map(is_alike));
+    record
+        .metrics
+        .set(Metric::GroupsWithoutSignal, without_signal);
+    record.no_signal = no_signal(batch, &comparison, config.algorithm.mask_truncated);
     record.workers = worker_shares(batch.iter().flatten());
 
     let with_prompts = prompts
@@ -139,7 +139,11 @@ fn add_completions(metrics: &mut Metrics, groups: &[Group]) {
 }
 
 /// Every reward of at least 1 is flagged as correct, which means nothing on a scale such as 5 to 14.
-fn add_correctness(record: &mut StepRecord, groups: &[Group], context: &StepContext<'_>) {
+pub(super) fn add_correctness(
+    record: &mut StepRecord,
+    groups: &[Group],
+    context: &StepContext<'_>,
+) {
     let outcomes: Vec<Outcome> = scored_completions(groups)
         .map(|one| Outcome::from_completion(one, Some(context.config)))
         .collect();
@@ -171,7 +175,7 @@ fn add_correctness(record: &mut StepRecord, groups: &[Group], context: &StepCont
     metrics.set(Metric::GroupsAllWrong, with_rate(0.0));
 }
 
-fn scored_completions(groups: &[Group]) -> impl Iterator<Item = &Arc<Completion>> {
+pub(super) fn scored_completions(groups: &[Group]) -> impl Iterator<Item = &Arc<Completion>> {
     groups.iter().flatten().filter(|one| one.judged)
 }
 
@@ -227,18 +231,6 @@ fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) ->
         NoSignal::NotJudged
     } else {
         NoSignal::Alike
-    }
-}
-
-/// In pure distillation, every completion in the loss gives a signal, whatever its reward is.
-fn no_teacher_signal(groups: &[Group], config: &RunConfig) -> NoSignal {
-    let is_masked = |one: &Arc<Completion>| config.algorithm.mask_truncated && one.is_truncated();
-    if groups.is_empty() || !scored_completions(groups).all(is_masked) {
-        NoSignal::Unspecified
-    } else if scored_completions(groups).next().is_none() {
-        NoSignal::NotJudged
-    } else {
-        NoSignal::CutOff
     }
 }
 

@@ -10,8 +10,11 @@ use super::{Args, MODEL};
 use crate::Failure;
 
 /// Chooses the columns. Also returns the doubt about them, if there is no terminal to settle it.
-pub(super) fn choose_columns(args: &Args) -> Result<(Located, Option<Unsure>), Failure> {
-    let mut found = decide(args, args.request(), locate)?;
+pub(super) fn choose_columns(
+    args: &Args,
+    request: Request,
+) -> Result<(Located, Option<Unsure>), Failure> {
+    let mut found = decide(args, request, locate)?;
     while let Some(mut doubt) = found.doubt().cloned() {
         if !has_terminal() {
             return Ok((found, Some(doubt)));
@@ -120,6 +123,7 @@ fn command(args: &Args, request: &Request) -> String {
         ("--instruction", request.instruction.clone()),
         ("--tools", request.tools.clone()),
         ("--model", (args.model != MODEL).then(|| args.model.clone())),
+        ("--teacher", args.teacher.clone()),
         ("--minutes", args.minutes.map(|minutes| minutes.to_string())),
         (
             "--out",

@@ -143,7 +143,7 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
 
 fn task_from_rows(args: &Args) -> Result<GenerationTask, Failure> {
     // Generating examples costs money, so a doubt must be settled first.
-    let found = readings::decide(args, args.request(), |request| {
+    let found = readings::decide(args, args.request(None), |request| {
         let found = tina_detect::locate(request)?;
         match found.doubt() {
             Some(doubt) => Err(DetectError::Unsure(doubt.clone())),

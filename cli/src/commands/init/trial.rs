@@ -37,7 +37,7 @@ pub(super) fn seconds_per_step(file: &Path, config: &RunConfig) -> Result<f64, F
         format!("run.steps={STEPS}"),
         format!("sft.steps={sft_steps}"),
         "sft.warmup_steps=0".to_owned(),
-        "eval.examples=1".to_owned(),
+        format!("eval.examples={}", config.data.held_out.min(1)),
         "eval.patience=0".to_owned(),
     ];
     let mut command = tina_base::executable::own_command()?;

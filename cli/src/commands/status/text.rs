@@ -259,21 +259,27 @@ fn add_learner(lines: &mut Vec<String>, status: &v1::RunStatus) {
     }
 }
 
-/// Adds the reward curve, the last step and the evaluations.
+/// Adds the curve of what the run optimises, the last step and the evaluations.
 fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
+    let newest = wire::recent_steps(status).next_back();
+    let (label, metric) = if newest.is_some_and(|record| record.is_pure_distillation()) {
+        ("teacher KL", Metric::TeacherKl)
+    } else {
+        ("reward", Metric::RewardMean)
+    };
     let mut steps = Vec::new();
-    let mut rewards = Vec::new();
+    let mut values = Vec::new();
     for record in wire::recent_steps(status) {
-        if let Some(reward) = record.get(Metric::RewardMean) {
+        if let Some(value) = record.get(metric) {
             steps.push(record.step);
-            rewards.push(reward);
+            values.push(value);
         }
     }
-    if let ([first, .., last], [from, .., to]) = (&*steps, &*rewards) {
+    if let ([first, .., last], [from, .., to]) = (&*steps, &*values) {
         let [from, to] = format_rewards([*from, *to]);
-        let curve = records::curve(&rewards);
+        let curve = records::curve(&values);
         lines.push(format!(
-            "reward {curve} {from} (step {first}) to {to} (step {last})"
+            "{label} {curve} {from} (step {first}) to {to} (step {last})"
         ));
     }
     if let Some(last) = wire::recent_steps(status).next_back() {

@@ -2,10 +2,12 @@
 
 use std::io::{self, IsTerminal as _};
 
+use serde::Serialize;
 use serde_json::{Value, json};
 use tina_base::shell;
 use tina_config::{AdapterName, RunConfig};
 use tina_coordinator::RunSummary;
+use tina_metrics::Metric;
 use tina_proto::v1::TaskMetric;
 use tina_results::{
     answers::{labels_text, sources_text},
@@ -53,6 +55,36 @@ pub(super) fn finish(
     Ok(())
 }
 
+/// The divergence from the teacher in the first and the last step that measured it.
+#[derive(Serialize)]
+struct TeacherKl {
+    first_step: u64,
+    first: f64,
+    last_step: u64,
+    last: f64,
+}
+
+impl TeacherKl {
+    fn read(summary: &RunSummary, config: &RunConfig) -> Option<Self> {
+        if !config.has_teacher() {
+            return None;
+        }
+        let journal = JournalReader::open(&summary.run_dir.join(JOURNAL_FILE)).ok()??;
+        let steps = journal.steps(0).ok()?;
+        let mut measured = steps
+            .iter()
+            .filter_map(|record| Some((record.step, record.get(Metric::TeacherKl)?)));
+        let (first_step, first) = measured.next()?;
+        let (last_step, last) = measured.next_back().unwrap_or((first_step, first));
+        Some(Self {
+            first_step,
+            first,
+            last_step,
+            last,
+        })
+    }
+}
+
 /// Builds the JSON summary that is the last line of output.
 fn report(summary: &RunSummary, config: &RunConfig) -> Value {
     let mean = |result: Option<Estimate>| result.map(|result| result.mean);
@@ -79,6 +111,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
         "metrics_before": by_name(&summary.metrics_before),
         "metrics_after": by_name(&summary.metrics_after),
         "held_out_loss": summary.held_out_loss,
+        "teacher_kl": TeacherKl::read(summary, config),
         "caveats": summary.caveats,
         "steps": summary.steps,
         "seconds": (summary.seconds * 10.0).round() / 10.0,
@@ -87,7 +120,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
         "end": summary.end.to_wire(),
         "adapter": adapter.map(|path| path.to_string()),
     });
-    // Omit empty optional fields, because only some runs have partial credit, labels, a task or SFT.
+    // Omit empty optional fields, because only some runs have partial credit, labels, a task, SFT or a teacher.
     let is_empty = |value: &Value| value.is_null() || value == &json!([]);
     let optional = [
         "accuracy_after_sft",
@@ -99,6 +132,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
         "metrics_before",
         "metrics_after",
         "held_out_loss",
+        "teacher_kl",
         "caveats",
     ];
     if let Value::Object(fields) = &mut report {
@@ -132,6 +166,12 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
         if let Some(step) = stop_after.filter(|step| *step < summary.planned_steps) {
             let planned = summary.planned_steps;
             println!("--stop-after {step}: --resume without it trains all {planned} steps.");
+        }
+        if let Some(kl) = TeacherKl::read(summary, config) {
+            println!(
+                "Teacher KL: {:.3} in step {}, {:.3} in step {} (nats per token)",
+                kl.first, kl.first_step, kl.last, kl.last_step
+            );
         }
         if summary.eval_examples > 0 {
             print_results(summary, config, run_measure(summary));

@@ -13,10 +13,10 @@ pub struct RowReward {
 }
 
 impl RowReward {
-    pub(crate) fn new(reward: &Reward) -> Self {
+    pub(crate) fn new(config: &RunConfig, reward: &Reward) -> Self {
         Self {
             filter: filter_of(reward),
-            needs_answer: reward.kind.rule().verifier().is_some(),
+            needs_answer: config.requires_references(reward),
         }
     }
 

@@ -8,6 +8,7 @@
 //! (`preparation`).
 
 pub(crate) mod finder;
+mod measurable;
 mod preparation;
 mod split;
 pub(crate) mod stored;
@@ -201,6 +202,15 @@ impl Dataset {
             benchmarks: benchmarks.map(|(number, _)| *number).collect(),
             sources: held_out.iter().zip(prompts).filter_map(source).collect(),
             ..Self::over(Arc::new(packed), held_out)
+        }
+    }
+
+    /// Returns this evaluation-only dataset with other versions of its prompts. Each keeps its place,
+    /// so an unchanged prompt is sampled with the same random numbers.
+    pub fn with_prompts(&self, prompts: &[Prompt]) -> Self {
+        Self {
+            places: self.places.clone(),
+            ..Self::to_evaluate(prompts)
         }
     }
 

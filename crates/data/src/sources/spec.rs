@@ -145,7 +145,9 @@ impl SourceSpec {
                 repairs: options.repairs(&data.repairs),
                 is_chat: data.chat,
                 needs_answer: needs_answers(config) || !options.optional_answers,
-                rewards: rewards.map(RowReward::new).collect(),
+                rewards: rewards
+                    .map(|reward| RowReward::new(config, reward))
+                    .collect(),
                 template: PromptTemplate::parse(template)
                     .map_err(|error| DataError::invalid("data.prompt_template", error))?,
                 answer_template: PromptTemplate::parse(answer_template)

@@ -111,7 +111,9 @@ impl Inspection {
             0
         };
         let dropped = report.bad + conflicting;
-        if request.answer.is_some() || request.question.is_some() || 2 * dropped <= rows {
+        // Distillation also trains on the rows without an answer.
+        let is_given = request.answer.is_some() || request.question.is_some();
+        if is_given || request.teacher.is_some() || 2 * dropped <= rows {
             return Ok(());
         }
         let reason = match report.first_bad.first() {
@@ -148,7 +150,8 @@ impl Inspection {
                 "the prompts already say how to answer, so no instruction is added".to_owned(),
             );
         }
-        if self.target.kind == TargetKind::Reasoning && found.request.task.is_none() {
+        let may_use_sft = found.request.task.is_none() && found.request.teacher.is_none();
+        if self.target.kind == TargetKind::Reasoning && may_use_sft {
             columns.notes.push(
                 "for GRPO on the final results instead of SFT on the worked answers: --task answer"
                     .to_owned(),
@@ -160,6 +163,31 @@ impl Inspection {
                     .to_owned(),
             );
         }
+    }
+
+    /// Returns the first row that the run will skip. For distillation, a missing answer is no reason.
+    pub(super) fn first_bad_row(
+        &self,
+        found: &Located,
+        room: usize,
+    ) -> Result<Option<String>, DetectError> {
+        let first = |survey: &Survey| {
+            survey
+                .read
+                .report
+                .first_bad
+                .first()
+                .map(ToString::to_string)
+        };
+        let with_answers = first(&self.survey);
+        if with_answers.is_none() || found.request.teacher.is_none() {
+            return Ok(with_answers);
+        }
+        let format = RowFormat {
+            needs_answer: self.target.kind == TargetKind::Calls,
+            ..row_format(found, &self.prompt_format, self.task)?
+        };
+        Ok(first(&Survey::read(&found.source, &format, room, &|_| {})?))
     }
 
     /// Returns every reference answer.

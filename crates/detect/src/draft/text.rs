@@ -48,12 +48,14 @@ impl Draft {
     /// Renders the keys that say what the examples are.
     fn columns(&self) -> String {
         let columns = &self.columns;
-        let mut keys = format!(
-            "source = {}\n# The kind of target (docs/tasks.md), chosen because {}.\ntask = {}\n",
-            text(&self.source),
-            self.target.reason.replace(char::is_control, " "),
-            text(self.task.as_str()),
-        );
+        let mut keys = format!("source = {}\n", text(&self.source));
+        if !self.inherits_task() {
+            keys += &format!(
+                "# The kind of target (docs/tasks.md), chosen because {}.\ntask = {}\n",
+                self.target.reason.replace(char::is_control, " "),
+                text(self.task.as_str()),
+            );
+        }
         keys += &match &columns.question_fields[..] {
             [] => format!("question_field = {}\n", text(&columns.question)),
             fields => format!(
@@ -153,6 +155,9 @@ impl Draft {
             data +=
                 &format!("# Invalid rows are skipped, for example {row}\nbad_rows = \"skip\"\n");
         }
+        if let Some(distillation) = &self.distillation {
+            data += &distillation.data_keys;
+        }
         data += "# Number of examples that are reserved for evaluation and never trained on.\n";
         data + &format!("held_out = {}\n", self.held_out)
     }
@@ -226,7 +231,10 @@ impl Draft {
     /// Renders sampling settings, if the defaults don't suit the answers.
     fn sampling(&self) -> String {
         let mut sampling = String::new();
-        if self.explores() || (self.target.kind == TargetKind::Choice && self.sft.is_none()) {
+        if let Some(distillation) = &self.distillation {
+            sampling += &distillation.sampling_keys;
+        } else if self.explores() || (self.target.kind == TargetKind::Choice && self.sft.is_none())
+        {
             // With short or few possible answers, the policy collapses to always giving the same answer,
             // unless a high temperature keeps it exploring.
             sampling += "# High enough for the model to keep exploring unlikely answers.\ntemperature = 1.0\n";
@@ -263,6 +271,10 @@ impl Draft {
 
     /// Renders exploration and the batch size of an RL run.
     fn rl_algorithm(&self) -> String {
+        if let Some(distillation) = &self.distillation {
+            return distillation.sections(self.rl_steps);
+        }
+
         let mut keys = String::new();
         if self.explores() {
             keys += &format!(
@@ -304,6 +316,7 @@ impl Draft {
             TargetKind::Number | TargetKind::MostlyNumber if self.limits.max_tokens.is_some() => "",
             // SFT already teaches the model to end its completions, so no length penalty is needed.
             _ if self.sft.is_some() || self.has_given_reward => "",
+            _ if self.distillation.is_some() => "",
             _ => {
                 "\n[[reward]]\n# Penalty of up to 1 for completions that reach the token limit, so that the model learns to finish.\n\
                  kind = \"soft_overlong\"\n"
@@ -313,6 +326,6 @@ impl Draft {
 }
 
 /// Formats a string as a TOML literal.
-fn text(text: &str) -> String {
+pub(super) fn text(text: &str) -> String {
     Value::from(text).to_string()
 }

@@ -19,7 +19,7 @@ use tina_reward::Verifier;
 /// The threshold for advice. A defect such as truncation justifies a config change if it affects at
 /// least this fraction of completions. Training is viable if at least this fraction of groups has a
 /// nonzero advantage.
-const MANY: f64 = 0.3;
+pub(super) const MANY: f64 = 0.3;
 /// Beyond this group size, a larger model helps more than additional completions per prompt.
 const LARGEST_GROUP: u32 = 32;
 /// The number of SFT examples per label that a model needs to learn a classification task.
@@ -99,7 +99,11 @@ impl ReferenceProfile {
 }
 
 impl Advice {
-    fn change(key: &'static str, value: impl Into<Option<String>>, reason: String) -> Self {
+    pub(super) fn change(
+        key: &'static str,
+        value: impl Into<Option<String>>,
+        reason: String,
+    ) -> Self {
         Self {
             key: Some(key),
             value: value.into(),
@@ -107,7 +111,7 @@ impl Advice {
         }
     }
 
-    fn fine(reason: &str) -> Self {
+    pub(super) fn fine(reason: &str) -> Self {
         Self {
             key: None,
             value: None,

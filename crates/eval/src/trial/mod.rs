@@ -1,10 +1,11 @@
 //! Previews a run (`tina try`) by sampling the initial policy on a few training examples, as in step 1.
 //!
 //! `signal` forecasts the fraction of groups with a nonzero advantage, and `advice` recommends a
-//! config change.
+//! config change. `teacher` compares a teacher with the student, and advises on distillation.
 
 mod advice;
 mod signal;
+mod teacher;
 
 use std::sync::Arc;
 
@@ -17,11 +18,7 @@ use tina_coordinator::{
 use tina_data::{Prompt, ReferenceReport};
 use tina_detect::TargetKind;
 use tina_model::{LoraConfig, TextModel};
-use tina_prepare::{
-    PrepareError,
-    initial_policy::{PASS_RATE_SAMPLES, TRIAL_SAMPLES},
-    learning_rate,
-};
+use tina_prepare::{PrepareError, initial_policy::PASS_RATE_SAMPLES, learning_rate};
 use tina_reply::{ParsedReply, ReplyFormat};
 use tina_results::{
     Completion,
@@ -31,7 +28,10 @@ use tina_reward::ReferenceAnswer;
 use tina_scoring::{TestCheck, check_tests};
 use tokio::sync::{mpsc, watch};
 
-pub use self::advice::Advice;
+pub use self::{
+    advice::Advice,
+    teacher::{TeacherTrial, TeacherVerdict},
+};
 use self::{
     advice::{ReferenceProfile, TrialMetrics, advise},
     signal::{RL_STEP_GAIN, SFT_STEP_GAIN, ScoredCompletions, SignalForecast},
@@ -60,6 +60,8 @@ pub struct Trial {
     pub examples: Vec<TrialExample>,
     pub samples: u32,
     pub right: Estimate,
+    /// This is false if pure distillation has no reference answers, so that `right` says nothing.
+    pub is_measured: bool,
     /// The fraction of completions truncated at `sampling.max_tokens`.
     pub truncated_share: f64,
     pub max_tokens: u32,
@@ -71,10 +73,12 @@ pub struct Trial {
     /// The group size, `algorithm.completions_per_prompt`.
     pub completions_per_prompt: u32,
     /// The forecast fraction of groups with a nonzero advantage in the first ten RL steps. It is
-    /// `None` if `data.pass_rate` would filter out every example that was tried.
+    /// `None` if `data.pass_rate` would filter out every example that was tried, and in pure distillation.
     pub groups_with_signal: Option<Estimate>,
     /// The number of SFT steps before RL starts.
     pub warmup_steps: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub teacher: Option<TeacherTrial>,
     pub advice: Advice,
     /// The check of the dataset's tests, if a reward runs code.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,7 +147,12 @@ impl Trial {
         let all: Vec<Arc<Prompt>> = data.train().collect();
         let given = ReferenceProfile::from_prompts(&all);
         let labels = labels(&given.kind);
-        let examples = examples(config, samples, &labels, text.tokenizer.reply_format());
+        let format = text.tokenizer.reply_format();
+        let grouped =
+            |completions| examples(config, &samples.prompts, completions, &labels, format);
+        let of_teacher = samples.teacher_completions.as_deref().map(grouped);
+        let examples = grouped(&samples.completions);
+        let teacher = TeacherTrial::new(config, &examples, of_teacher);
 
         let tallies = examples.iter().map(|example| tally(&example.answers));
         let right = pass_at_1(&tallies.collect::<Vec<_>>());
@@ -170,8 +179,9 @@ impl Trial {
             is_small: text.config.is_small(),
         };
         Self {
-            samples: TRIAL_SAMPLES,
+            samples: samples.completions_per_example,
             right,
+            is_measured: is_measured(config, &examples),
             max_tokens: config.max_tokens(),
             truncated_share: share(&examples, |one| one.completion.is_truncated()),
             unreadable_share: findings.unreadable,
@@ -179,7 +189,11 @@ impl Trial {
             completions_per_prompt: size,
             warmup_steps: config.sft.steps,
             groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
-            advice: advise(config, &findings),
+            advice: match &teacher {
+                Some(teacher) => teacher.advise(config),
+                None => advise(config, &findings),
+            },
+            teacher,
             tests: None,
             examples,
         }
@@ -189,14 +203,14 @@ impl Trial {
 /// Groups the sampled completions by their prompts.
 fn examples(
     config: &RunConfig,
-    samples: &TrialSamples,
+    prompts: &[Arc<Prompt>],
+    completions: &[Arc<Completion>],
     labels: &[ReferenceAnswer],
     format: &ReplyFormat,
 ) -> Vec<TrialExample> {
     let mut examples = Vec::new();
-    for (prompt, number) in samples.prompts.iter().zip(0_u32..) {
-        let answers = samples
-            .completions
+    for (prompt, number) in prompts.iter().zip(0_u32..) {
+        let answers = completions
             .iter()
             .filter(|completion| completion.id().group.number() == number)
             .map(|completion| TrialCompletion {
@@ -210,6 +224,11 @@ fn examples(
         });
     }
     examples
+}
+
+fn is_measured(config: &RunConfig, examples: &[TrialExample]) -> bool {
+    let mut prompts = examples.iter().map(|example| &example.prompt);
+    prompts.all(|prompt| config.can_measure(prompt.reference.text()))
 }
 
 /// Returns the fraction of all completions that satisfy `predicate`.
@@ -235,9 +254,13 @@ fn tally(answers: &[TrialCompletion]) -> Tally {
 }
 
 /// Fits the signal forecast to the examples that `data.pass_rate` would keep, or returns `None` if
-/// it keeps none. Only the correctness reward counts, because others, such as a length penalty,
+/// it keeps none or no reward has a weight. Only the correctness reward counts, because others, such as a length penalty,
 /// vary in every group without teaching the task.
 fn forecast(config: &RunConfig, examples: &[TrialExample]) -> Option<SignalForecast> {
+    if config.is_pure_distillation() {
+        return None;
+    }
+
     let all = examples.iter().map(|example| &*example.answers);
     let kept: Vec<&[TrialCompletion]> = match config.data.pass_rate {
         None => all.collect(),

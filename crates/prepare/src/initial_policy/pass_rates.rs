@@ -1,8 +1,8 @@
 //! Says which measurements give the pass rates of a run's examples, and reads their results.
 
-use std::{collections::HashMap, net::SocketAddr};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
-use tina_data::{Dataset, SftExample};
+use tina_data::{Dataset, Prompt, SftExample};
 use tina_results::statistics::Tally;
 use tina_run::journal::JournalReader;
 
@@ -113,10 +113,23 @@ pub fn parts(policy: InitialPolicy<'_>, data: &Dataset) -> Result<Vec<Measuremen
 /// Splits the training set for `tina try`. Returns an evaluation of the first few
 /// examples, and a dataset of the remaining examples.
 pub fn trial_measurement(policy: InitialPolicy<'_>, data: &Dataset) -> (Measurement, Dataset) {
-    let (first, others) = data.split_to_evaluate(TRIAL_EXAMPLES);
+    let (mut first, others) = data.split_to_evaluate(TRIAL_EXAMPLES);
+    let mut samples = TRIAL_SAMPLES;
+
+    // Only pure distillation has bare prompts, and then no pass rates that would need `others`.
+    let is_measurable = |prompt: &Arc<Prompt>| policy.run.can_measure(prompt.reference.text());
+    if !first.held_out(TRIAL_EXAMPLES).iter().all(is_measurable) {
+        let all = data.train().chain(data.held_out(usize::MAX));
+        let measurable = all.filter(is_measurable).take(TRIAL_EXAMPLES);
+        let measurable: Vec<Prompt> = measurable.map(Arc::unwrap_or_clone).collect();
+        if measurable.is_empty() {
+            // The completions can only be read, for which one per example is enough.
+            samples = 1;
+        } else {
+            first = Dataset::to_evaluate(&measurable);
+        }
+    }
+
     let rewards = policy.run.reward.clone();
-    (
-        Measurement::new(policy, first, TRIAL_SAMPLES, rewards),
-        others,
-    )
+    (Measurement::new(policy, first, samples, rewards), others)
 }

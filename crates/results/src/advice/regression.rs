@@ -36,6 +36,8 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
     let is_in_sft = config.is_some_and(|config| config.stage(last.step).is_supervised());
     let prevention = if is_in_sft {
         "a smaller sft.lr helps to prevent this"
+    } else if config.is_some_and(RunConfig::is_pure_distillation) {
+        "check with `tina try` that the teacher is better than the student, or else use a smaller learner.lr"
     } else {
         REMEDY
     };

@@ -25,9 +25,14 @@ pub(super) fn fall(history: &History<'_>) -> Option<Note> {
     let rescue = history.rescue?;
     let task = rescue.task_reward();
     let fall_of = |name: &str| Curve::from_reward(history.steps, name).fall();
+    let other_cause = if rescue.config.has_teacher() {
+        "the teacher is worse than the student (`tina try` compares them)"
+    } else {
+        "the examples have become harder"
+    };
     let lower_rate = |fall: &Fall| {
         format!(
-            "Unless the examples have become harder, the updates were too large. Go back with a smaller \
+            "Unless {other_cause}, the updates were too large. Go back with a smaller \
              learning rate: {}",
             rescue.with_lower_rate_from(fall.policy)
         )

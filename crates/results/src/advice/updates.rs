@@ -65,8 +65,13 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
         return None;
     }
     let higher = lr * (TARGET_CHANGE / change).min(100.0);
+    let subject = if config.is_pure_distillation() {
+        "The policy"
+    } else {
+        "The reward hasn't risen, and the policy"
+    };
     Some(Cause::LowLearningRate.note(format!(
-        "The reward hasn't risen, and the policy hardly changes: by {change:.1e} nats per token and step. \
+        "{subject} hardly changes: by {change:.1e} nats per token and step. \
          Start again with a higher learning rate than {lr:e}: {}",
         rescue.fork(rescue.start(), format!("learner.lr={higher:.0e}"))
     )))

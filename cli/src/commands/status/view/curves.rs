@@ -64,11 +64,12 @@ fn charts(status: &RunStatus) -> Vec<Chart> {
     }
 
     let newest = status.curve.last().copied().unwrap_or_default();
-    // In pure distillation, the only reward has the weight 0.
+    // Pure distillation has no reward, for which earlier releases recorded 0.
     let is_paid = |point: &CurvePoint| point.reward_mean.is_some_and(|mean| mean != 0.0);
+    let is_unpaid = newest.reward_mean.is_none() || !status.curve.iter().any(is_paid);
     let mut charts = if newest.sft_loss.is_some() {
         vec![loss, accuracy, held_out_reward]
-    } else if newest.teacher_kl.is_some() && !status.curve.iter().any(is_paid) {
+    } else if newest.teacher_kl.is_some() && is_unpaid {
         vec![teacher_kl, accuracy, held_out_reward, loss]
     } else {
         vec![reward, accuracy, held_out_reward, teacher_kl, loss]

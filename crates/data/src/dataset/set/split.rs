@@ -7,7 +7,7 @@ use std::{
 
 use tina_config::RunConfig;
 
-use super::Dataset;
+use super::{Dataset, measurable::Measurable};
 use crate::{
     DataError, DataReport, SourceReport,
     dataset::{
@@ -39,17 +39,19 @@ impl Dataset {
 
         let sources = name_sources(&pools, specs);
         check_usable(config, specs, &pools, &report)?;
-        let held_out = if let Some(source) = index.held_out {
+        let measurable = Measurable::new(config, &packed);
+        let held_out = if let Some(mut source) = index.held_out {
+            measurable.restrict_source(&mut source.prompts)?;
             let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
             report.held_out_source = Some(own);
             prompts
         } else {
-            let wanted = config.data.held_out;
+            let wanted = measurable.held_out_count(&pools)?;
             if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
                 return Err(all_held_out(config, &pools, &report));
             }
             let seed = config.held_out_seed();
-            hold_out(&mut pools, wanted, seed, &mut report.sources)
+            hold_out(&mut pools, &measurable, wanted, seed, &mut report.sources)
         };
 
         let near_keys = &index.near_keys;
@@ -234,6 +236,7 @@ fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixtu
 /// as the held-out set.
 fn hold_out(
     pools: &mut [Vec<u32>],
+    measurable: &Measurable<'_>,
     wanted: usize,
     seed: u64,
     reports: &mut [SourceReport],
@@ -242,6 +245,7 @@ fn hold_out(
         .iter()
         .enumerate()
         .flat_map(|(pool, prompts)| prompts.iter().map(move |prompt| (pool, *prompt)))
+        .filter(|(_, prompt)| measurable.contains(*prompt))
         .collect();
     let order = order_by("held out", seed, 0, all.len());
     let mut held_out = Vec::with_capacity(wanted);
