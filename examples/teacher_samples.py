@@ -28,17 +28,21 @@ def first_choice(url: str, body: dict[str, Any]) -> Any:
 
 
 def sample(url: str, config: dict[str, Any], question: str, seed: int) -> str:
+    """Returns the teacher's answer. It is empty if it was truncated, which SFT would take for an ending."""
     data, sampling = config["data"], config["sampling"]
     body = {"temperature": 1, "max_tokens": sampling["max_tokens"], "stop": sampling["stop"], "seed": seed}
-    if not data["chat"]:
-        prompt = data.get("prompt_template", "{question}").replace("{question}", question)
-        return str(first_choice(f"{url}/completions", body | {"prompt": prompt})["text"])
 
-    # The server adds the run's system prompt and its prompt template.
-    messages = [{"role": "user", "content": question}]
-    message = first_choice(f"{url}/chat/completions", body | {"messages": messages})["message"]
-    reasoning, content = message.get("reasoning_content"), message["content"] or ""
-    return f"<think>\n{reasoning}\n</think>\n{content}" if reasoning and content else content
+    if data["chat"]:
+        # The server adds the run's system prompt and its prompt template.
+        choice = first_choice(f"{url}/chat/completions", body | {"messages": [{"role": "user", "content": question}]})
+        reasoning, text = choice["message"].get("reasoning_content"), choice["message"]["content"] or ""
+        if reasoning and text:
+            text = f"<think>\n{reasoning}\n</think>\n{text}"
+    else:
+        prompt = data.get("prompt_template", "{question}").format(question=question)
+        choice = first_choice(f"{url}/completions", body | {"prompt": prompt})
+        text = choice["text"]
+    return "" if choice["finish_reason"] == "length" else str(text)
 
 
 def main() -> None:
@@ -65,7 +69,7 @@ def main() -> None:
         if text:
             print(json.dumps({"question": question, "answer": text}))
     if empty := answers.count(""):
-        print(f"{empty} empty answers were left out", file=sys.stderr)
+        print(f"{empty} empty or truncated answers were left out", file=sys.stderr)
 
 
 if __name__ == "__main__":
