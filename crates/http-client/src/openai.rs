@@ -218,7 +218,7 @@ impl OpenAiServer {
         &self,
         url: &str,
         mut body: Value,
-        parse: fn(&str, &str) -> Result<T, RequestError>,
+        parse: fn(&ResponseBody<'_>) -> Result<T, RequestError>,
     ) -> Result<T, ServerError> {
         if let Some(model) = &self.model {
             body["model"] = json!(model);
@@ -226,7 +226,7 @@ impl OpenAiServer {
         let body = body.to_string();
         let (began, mut pause) = (Instant::now(), self.pause);
         loop {
-            let error = match self.post(url, &body).and_then(|text| parse(url, &text)) {
+            let error = match self.post(url, &body).and_then(|response| parse(&response)) {
                 Err(error) if error.is_transient() => error,
                 outcome => return Ok(outcome?),
             };
@@ -252,7 +252,7 @@ impl OpenAiServer {
         warn!("{error}; retrying in {wait:?}");
     }
 
-    fn post(&self, url: &str, body: &str) -> Result<String, RequestError> {
+    fn post<'a>(&self, url: &'a str, body: &str) -> Result<ResponseBody<'a>, RequestError> {
         let mut request = self.agent.post(url);
         request = request.header("content-type", "application/json");
         if let Some(key) = &self.key {
@@ -267,7 +267,11 @@ impl OpenAiServer {
             let body = serde_json::from_str(&text).unwrap_or_default();
             return Err(status_error(url, status.as_u16(), &body, retry_after));
         }
-        Ok(text)
+        Ok(ResponseBody {
+            url,
+            text,
+            retry_after,
+        })
     }
 
     /// Returns the prompt log-probs of these token sequences.
@@ -303,8 +307,15 @@ impl OpenAiServer {
     }
 }
 
-/// Parses the body of a response that has a status of success.
-fn parse_value(url: &str, text: &str) -> Result<Value, RequestError> {
+/// A response that has a status of success. Its text may still report an error.
+struct ResponseBody<'a> {
+    url: &'a str,
+    text: String,
+    retry_after: Option<Duration>,
+}
+
+fn parse_value(response: &ResponseBody<'_>) -> Result<Value, RequestError> {
+    let ResponseBody { url, text, .. } = response;
     let value: Value = serde_json::from_str(text).map_err(|error| {
         let start: String = text.trim().chars().take(SHOWN_OF_RESPONSE).collect();
         RequestError::bad_response(url, format!("not JSON ({error}); it begins {start:?}"))
@@ -322,7 +333,12 @@ fn parse_value(url: &str, text: &str) -> Result<Value, RequestError> {
     let code = failed["error"]["code"].as_u64();
     let code = code.and_then(|code| u16::try_from(code).ok());
     let code = code.filter(|code| (400..600).contains(code));
-    Err(status_error(url, code.unwrap_or(BAD_GATEWAY), failed, None))
+    Err(status_error(
+        url,
+        code.unwrap_or(BAD_GATEWAY),
+        failed,
+        response.retry_after,
+    ))
 }
 
 /// Builds the error for a response, with the status that its cause has at most providers.

@@ -14,7 +14,7 @@ const MAX_TOP_TOKENS: usize = 256;
 /// The maximum number of log-probs in a response. Each takes about 65 bytes.
 const MAX_LOGPROBS: usize = 1 << 23;
 /// JSON has no minus infinity, for which vLLM writes this number.
-const MIN_LOGPROB: f32 = -9999.0;
+const IMPOSSIBLE_LOGPROB: f32 = -9999.0;
 
 /// Refuses a request whose response would be too large, or couldn't hold the log-probs.
 pub(crate) fn check(plan: &GenerationRequest) -> Result<(), ApiError> {
@@ -76,7 +76,7 @@ impl<'a> Position<'a> {
     fn entry(self, id: u32, logprob: Option<f32>, rank: Option<usize>) -> (u32, RankedToken<'a>) {
         // Unlike `max`, `clamp` keeps NaN, which is written as null.
         let token = RankedToken {
-            logprob: logprob.map(|logprob| logprob.clamp(MIN_LOGPROB, f32::INFINITY)),
+            logprob: logprob.map(|logprob| logprob.clamp(IMPOSSIBLE_LOGPROB, f32::INFINITY)),
             rank,
             decoded_token: self.texts.get(&id),
         };

@@ -15,11 +15,11 @@ use serde::{
 };
 use serde_json::json;
 
-use super::{OpenAiServer, ServerError, parse_value};
+use super::{OpenAiServer, ResponseBody, ServerError, parse_value};
 use crate::request::RequestError;
 
 /// vLLM writes minus infinity as this number, and SGLang as null.
-const MIN_LOGPROB: f32 = -9999.0;
+const IMPOSSIBLE_LOGPROB: f32 = -9999.0;
 /// How far the probabilities at a position may add up to more than 1, if a server rounds them to bf16.
 const MAX_ROUNDING: f64 = 0.01;
 /// A token beyond the vocabulary that is likelier than this can't be mere padding.
@@ -51,7 +51,9 @@ pub struct TopToken {
 
 impl TopToken {
     fn new(id: u32, logprob: Option<f32>) -> Self {
-        let logprob = logprob.unwrap_or(MIN_LOGPROB).max(MIN_LOGPROB);
+        let logprob = logprob
+            .unwrap_or(IMPOSSIBLE_LOGPROB)
+            .max(IMPOSSIBLE_LOGPROB);
         Self { id, logprob }
     }
 }
@@ -219,10 +221,11 @@ impl OpenAiServer {
 }
 
 /// Parses a response without building a `Value`, which would take ten times the memory of its text.
-fn parse_typed<T: DeserializeOwned>(url: &str, text: &str) -> Result<T, RequestError> {
+fn parse_typed<T: DeserializeOwned>(response: &ResponseBody<'_>) -> Result<T, RequestError> {
+    let ResponseBody { url, text, .. } = response;
     serde_json::from_str(text).or_else(|error| {
         // The body may report an error, or not be JSON at all.
-        parse_value(url, text)?;
+        parse_value(response)?;
         let message = format!("the response has an unknown format: {error}");
         Err(RequestError::bad_response(url, message))
     })
