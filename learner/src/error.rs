@@ -78,6 +78,11 @@ pub enum LearnerError {
     WrongSampler(WrongSampler),
     #[error("teacher.url: {0}")]
     TeacherServer(#[from] ServerError),
+    #[error(
+        "teacher.url: a completion was constrained, as by an environment's response_format or \
+         tool_choice, and the server doesn't know which tokens were allowed; use teacher.source instead"
+    )]
+    ConstraintWithTeacherServer,
     #[error("{0}")]
     Checkpoint(#[from] CheckpointError),
     #[error(

@@ -276,16 +276,20 @@ impl LearnerRun {
         sequences: &mut [TrainingSequence],
         metrics: &mut Metrics,
     ) -> Result<Option<Distillation>, LearnerError> {
-        let Some(teacher) = &self.model.teacher else {
+        // A replayed step has the same teacher, but its own settings.
+        let model = &self.model;
+        let (Some(teacher), Some(settings)) = (&model.teacher, &model.settings.train.teacher)
+        else {
             return Ok(None);
         };
-        if let Some(k) = teacher.top_k() {
-            let (distillation, cost) = teacher.add_top_k(&self.trainer, k, sequences)?;
+        if let Some(loss) = settings.top_k_loss() {
+            let (distillation, cost) = teacher.add_top_k(&self.trainer, loss, sequences)?;
             add_cost(metrics, &cost);
             return Ok(Some(distillation));
         }
 
-        let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, sequences)?;
+        let weight = settings.section.weight;
+        let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, weight, sequences)?;
         // The coordinator would reject a NaN, whose step is merely skipped.
         if count_weighted(sequences) > 0 && kl.is_finite() {
             metrics.set(Metric::TeacherKl, kl);

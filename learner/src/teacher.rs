@@ -42,7 +42,24 @@ pub struct TeacherSettings {
     pub teacher_prefix: Vec<u32>,
 }
 
+/// The settings of the loss on the teacher's top tokens.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TopKLoss {
+    k: usize,
+    beta: f64,
+    weight: f64,
+}
+
 impl TeacherSettings {
+    /// Returns `None` if only the sampled tokens are compared.
+    pub(crate) fn top_k_loss(&self) -> Option<TopKLoss> {
+        Some(TopKLoss {
+            k: self.section.top_k? as usize,
+            beta: self.section.beta.unwrap_or(DEFAULT_BETA),
+            weight: self.section.weight,
+        })
+    }
+
     /// Converts a policy prompt to the teacher's prompt.
     fn prompt(&self, prompt: &Arc<[u32]>) -> Arc<[u32]> {
         match prompt.strip_prefix(&*self.policy_prefix) {
@@ -210,11 +227,6 @@ impl Teacher {
         Ok(LocalModel::Base { adapter })
     }
 
-    /// Returns `teacher.top_k`. Without it, only the sampled tokens are compared.
-    pub(crate) fn top_k(&self) -> Option<usize> {
-        self.settings.section.top_k.map(|k| k as usize)
-    }
-
     /// Stores the teacher's top `k` tokens in the sequences. Returns the term of the loss that compares
     /// the policy with them, and the cost of the teacher's forward passes.
     ///
@@ -222,9 +234,10 @@ impl Teacher {
     pub(crate) fn add_top_k(
         &self,
         trainer: &Trainer,
-        k: usize,
+        loss: TopKLoss,
         sequences: &mut [TrainingSequence],
     ) -> Result<(Distillation, ForwardOutput), LearnerError> {
+        let TopKLoss { k, beta, weight } = loss;
         let inputs = self.settings.sequences(sequences);
         let mut cost = ForwardOutput::default();
         let top_k = match &self.backend {
@@ -248,10 +261,9 @@ impl Teacher {
             tokens += sequence.target_count();
         }
 
-        let section = &self.settings.section;
         let distillation = Distillation {
-            beta: section.beta.unwrap_or(DEFAULT_BETA),
-            token_weight: section.weight / tokens.max(1) as f64,
+            beta,
+            token_weight: weight / tokens.max(1) as f64,
         };
         Ok((distillation, cost))
     }
@@ -264,6 +276,7 @@ impl Teacher {
     pub(crate) fn add_distillation_advantages(
         &self,
         trainer: &Trainer,
+        weight: f64,
         sequences: &mut [TrainingSequence],
     ) -> Result<(f64, ForwardOutput), LearnerError> {
         let inputs = self.settings.sequences(sequences);
@@ -299,7 +312,6 @@ impl Teacher {
                 continue;
             }
 
-            let weight = self.settings.section.weight;
             let mut advantages = Vec::with_capacity(teacher.len());
             for (teacher_logprob, policy_logprob) in teacher.iter().zip(policy.iter()) {
                 let log_ratio = teacher_logprob - policy_logprob;

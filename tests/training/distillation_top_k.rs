@@ -67,7 +67,12 @@ fn pipelined_steps_with_rewards_and_a_constraint_are_replayed_from_the_journal()
     );
 
     fs::remove_dir_all(bench.path("runs/a/checkpoints")).unwrap();
-    train(&bench, "b", "--from=a@6");
+    // The fork's own loss only applies to later steps.
+    train(
+        &bench,
+        "b",
+        "--from=a@6 teacher.top_k=2 teacher.beta=0 teacher.weight=3",
+    );
     assert!(bench.final_adapter("b") == bench.final_adapter("a"));
 }
 

@@ -12,9 +12,6 @@ use super::{ExampleSource, RunConfig, distillation, rewards, rules::MAX_PROMPTS}
 /// The maximum number of completions in one step.
 const MAX_COMPLETIONS: u64 = 1 << 24;
 
-/// The learner holds a step's top tokens of the teacher, each with its log-prob, in 8 bytes.
-const MAX_TEACHER_LOGPROBS: u128 = (1 << 30) / 8;
-
 /// Reports every combination of keys in `config` that is invalid.
 pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
     check_work(config, reader);
@@ -160,46 +157,7 @@ fn check_teacher(config: &RunConfig, reader: &mut ConfigReader) {
                        tokens are allowed; use teacher.source instead";
         reader.error_at("teacher.url", message);
     }
-    check_teacher_top_k(config, reader);
-}
-
-fn check_teacher_top_k(config: &RunConfig, reader: &mut ConfigReader) {
-    let Some(top_k) = config.teacher.top_k else {
-        if config.teacher.beta.is_some() {
-            let message = "chooses the divergence over the teacher's top tokens, so it needs \
-                           teacher.top_k, such as 32";
-            reader.error_at("teacher.beta", message);
-        }
-        return;
-    };
-    if !config.has_teacher() {
-        let message = "needs a teacher; set teacher.source, teacher.adapter or teacher.url";
-        reader.error_at("teacher.top_k", message);
-    }
-
-    let algorithm = &config.algorithm;
-    if algorithm.kl_subsample.is_some() {
-        let message =
-            "saves nothing with teacher.top_k, which trains on every completion; remove it";
-        reader.error_at("algorithm.kl_subsample", message);
-    }
-
-    let completion_tokens = if config.has_environment() {
-        config.environment.max_tokens
-    } else {
-        config.max_tokens()
-    };
-    let tokens = u128::from(algorithm.prompts_per_step)
-        * u128::from(algorithm.completions_per_prompt)
-        * u128::from(completion_tokens);
-    let largest = MAX_TEACHER_LOGPROBS / tokens.max(1);
-    if u128::from(top_k) > largest {
-        let message = format!(
-            "a step can have {tokens} tokens, and the teacher's log-probs for them must fit into 1 GiB; \
-             use at most {largest}, or fewer completions per step"
-        );
-        reader.error_at("teacher.top_k", message);
-    }
+    distillation::check_top_k(config, reader);
 }
 
 fn check_evaluation(config: &RunConfig, reader: &mut ConfigReader) {

@@ -1,9 +1,12 @@
-//! Pure distillation, in which the teacher is the only learning signal, and the keys that don't suit it.
+//! What a config's distillation is like, and the keys that don't suit it.
 
 use tina_config_schema::ConfigReader;
 use tina_reward::{Reward, Verifier};
 
 use crate::{BadRows, KlIn, RunConfig};
+
+/// The learner holds a step's top tokens of the teacher, each with its log-prob, in 8 bytes.
+const MAX_TEACHER_LOGPROBS: u128 = (1 << 30) / 8;
 
 impl RunConfig {
     /// Whether the RL steps learn from the teacher alone. Their rewards only measure, so the completions
@@ -80,5 +83,44 @@ pub(super) fn check_group_size(config: &RunConfig, reader: &mut ConfigReader) {
         let message = "samples every example to drop those whose groups would have equal rewards, but \
                        the teacher gives a signal on all of them; remove this key";
         reader.error_at("data.pass_rate", message);
+    }
+}
+
+pub(super) fn check_top_k(config: &RunConfig, reader: &mut ConfigReader) {
+    let Some(top_k) = config.teacher.top_k else {
+        if config.teacher.beta.is_some() {
+            let message = "chooses the divergence over the teacher's top tokens, so it needs \
+                           teacher.top_k, such as 32";
+            reader.error_at("teacher.beta", message);
+        }
+        return;
+    };
+    if !config.has_teacher() {
+        let message = "needs a teacher; set teacher.source, teacher.adapter or teacher.url";
+        reader.error_at("teacher.top_k", message);
+    }
+
+    let algorithm = &config.algorithm;
+    if algorithm.kl_subsample.is_some() {
+        let message =
+            "saves nothing with teacher.top_k, which trains on every completion; remove it";
+        reader.error_at("algorithm.kl_subsample", message);
+    }
+
+    let completion_tokens = if config.has_environment() {
+        config.environment.max_tokens
+    } else {
+        config.max_tokens()
+    };
+    let tokens = u128::from(algorithm.prompts_per_step)
+        * u128::from(algorithm.completions_per_prompt)
+        * u128::from(completion_tokens);
+    let largest = MAX_TEACHER_LOGPROBS / tokens.max(1);
+    if u128::from(top_k) > largest {
+        let message = format!(
+            "a step can have {tokens} tokens, and the teacher's log-probs for them must fit into 1 GiB; \
+             use at most {largest}, or fewer completions per step"
+        );
+        reader.error_at("teacher.top_k", message);
     }
 }

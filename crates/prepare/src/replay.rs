@@ -119,6 +119,8 @@ fn is_other_teacher(change: &SettingChange, was: &RunConfig, is: &RunConfig) -> 
     match change.key.as_str() {
         "teacher.source" => !is_renamed(&was.teacher.source, &is.teacher.source),
         "teacher.adapter" => !is_renamed(&was.teacher.adapter, &is.teacher.adapter),
+        // A replayed step has its own loss.
+        "teacher.top_k" | "teacher.beta" | "teacher.weight" => false,
         key => key.starts_with("teacher."),
     }
 }

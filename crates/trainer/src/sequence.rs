@@ -39,7 +39,7 @@ pub struct TrainingSequence {
     #[serde(rename = "forms")]
     pub grammars: Arc<[ConstrainedSpan]>,
     /// Explicit targets to predict *after* each of `tokens`, instead of the next token. There may
-    /// be `k` per token, as in top-k distillation. All per-token fields then have one entry per
+    /// be `k` per token, as in Tinker's API. All per-token fields then have one entry per
     /// target.
     pub targets: Option<Arc<[u32]>>,
     /// The loss mask. Masked tokens, such as tool results within a conversation, are only context,

@@ -68,6 +68,14 @@ pub(super) fn top_k(
     k: usize,
     sequences: &[TrainingSequence],
 ) -> Result<Vec<TopK>, LearnerError> {
+    // The policy would be pushed forever towards tokens that it can't sample.
+    if sequences
+        .iter()
+        .any(|sequence| !sequence.grammars.is_empty())
+    {
+        return Err(LearnerError::ConstraintWithTeacherServer);
+    }
+
     begin_progress(trainer, sequences);
     let vocab_size = trainer.decoder().config().vocab_size;
     let k = k.min(vocab_size);

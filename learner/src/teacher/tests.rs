@@ -77,7 +77,7 @@ fn an_advantage_grows_by_the_weighted_difference_of_the_log_probs() {
     }
     let given = sequences.clone();
     let own = run.model.teacher.clone().unwrap();
-    own.add_distillation_advantages(&run.trainer, &mut sequences)
+    own.add_distillation_advantages(&run.trainer, 0.5, &mut sequences)
         .unwrap();
     assert_eq!(sequences[0], given[0], "left out");
     for (sequence, given) in sequences.iter().zip(&given).skip(1) {
@@ -114,9 +114,9 @@ fn run_with_top_k(
     beta: f64,
 ) -> (crate::LearnerRun, crate::batch::Batch) {
     let (mut run, batch) = run_with_teacher(adapter, 1.0);
-    let teacher = Arc::get_mut(run.model.teacher.as_mut().unwrap()).unwrap();
-    teacher.settings.section.top_k = Some(k);
-    teacher.settings.section.beta = Some(beta);
+    let settings = run.model.settings.train.teacher.as_mut().unwrap();
+    settings.section.top_k = Some(k);
+    settings.section.beta = Some(beta);
     (run, batch)
 }
 
@@ -183,7 +183,9 @@ fn the_gradients_of_rewards_and_of_the_divergence_add_up() {
         let mut loss = tina_trainer::Loss::CROSS_ENTROPY;
         if has_teacher {
             let own = run.model.teacher.clone().unwrap();
-            loss.distillation = Some(own.add_top_k(&run.trainer, 5, &mut sequences).unwrap().0);
+            let settings = run.model.settings.train.teacher.as_ref().unwrap();
+            let added = own.add_top_k(&run.trainer, settings.top_k_loss().unwrap(), &mut sequences);
+            loss.distillation = Some(added.unwrap().0);
         }
         run.trainer.forward_backward(&sequences, &loss).unwrap();
         run.trainer.gradients().unwrap().to_values().unwrap()
