@@ -126,10 +126,9 @@ fn bare_prompts_are_all_trained_on_and_nothing_is_evaluated() {
     let status = json(&bench, "status runs/student --json");
     assert_eq!(status["evals"], serde_json::json!([]));
     let step = &status["tail"][2];
-    assert!(
-        step["reward_mean"].is_null() && step["accuracy"].is_null(),
-        "{step}"
-    );
+    let unmeasured = step["unmeasured"].as_array().unwrap();
+    assert!(unmeasured.contains(&"reward_mean".into()), "{step}");
+    assert!(step["reward_mean"] == 0.0 && step["accuracy"].is_null());
     assert_eq!(step["learner"]["completions_trained"], 10);
     assert!(step["learner"]["grad_norm"].as_f64() > Some(0.0));
 
@@ -177,6 +176,10 @@ fn only_rows_with_answers_are_held_out_and_measured() {
     // Such a config has always skipped these rows.
     let earlier = "data run.toml --set data.bad_rows=skip --set algorithm.completions_per_prompt=2";
     assert_has(&output(&bench, earlier, 0), &["total: 8 to train on"]);
+
+    // An answer may be missing, but not unreadable.
+    let labels = "data run.toml --set data.label_names=['no','yes']";
+    assert_has(&output(&bench, labels, 1), &["rows.jsonl", "label"]);
 }
 
 #[test]
@@ -250,6 +253,7 @@ fn slow_a_trained_run_becomes_the_teacher_of_a_student_that_is_prompted_like_it(
         0,
     );
     assert_has(&shown, &["Q:say ", "20 examples to train on, 4 held out"]);
+    assert!(!shown.contains("didn't hold out"), "{shown}");
     let config: toml::Table = fs::read_to_string(bench.path("problems.toml"))
         .unwrap()
         .parse()
@@ -289,6 +293,13 @@ fn slow_a_trained_run_becomes_the_teacher_of_a_student_that_is_prompted_like_it(
         &output(&bench, other, 0),
         &["warning: the teacher isn't prompted as it was trained"],
     );
+
+    // A run that has filtered its rows has drawn its held-out examples from fewer.
+    let filtered =
+        "up run.toml --set run.name=picky --set run.steps=1 --set data.filter=['answer!=\"3\"']";
+    output(&bench, filtered, 0);
+    let init = "init problems.jsonl --model model --teacher runs/picky@latest --overwrite";
+    assert_has(&output(&bench, init, 0), &["runs/picky didn't hold out"]);
 }
 
 #[test]

@@ -169,7 +169,7 @@ fn write_config(
 ) -> Result<(), Failure> {
     let model_source: ModelSource = args.model.parse()?;
     // The columns are chosen first, so that a mistake in them doesn't wait for a download.
-    let (found, doubt) = readings::choose_columns(args, args.request(teacher))?;
+    let (found, doubt) = readings::choose_columns(args, args.request(teacher.clone()))?;
     let mut model = tina_model::open_text(&model_source)?;
     let reward_file = reward_file::GivenRewardFile::default();
     let destination = Destination {
@@ -209,6 +209,9 @@ fn write_config(
     reward_file.describe();
     for prompt in data::first_prompts(&dataset, &model.tokenizer)? {
         println!("{prompt}");
+    }
+    if let Some(teacher) = &teacher {
+        teacher::check_held_out(teacher, &config, &dataset);
     }
     if let Some(doubt) = doubt {
         eprintln!("\n{}", readings::warning(args, &doubt));

@@ -28,7 +28,8 @@ impl RunConfig {
         // A reward for selected rows is meant for those with answers, and the empty reference of
         // function calling means that no call is expected.
         let is_selective = !reward.filter.is_empty() || reward.sources.is_some();
-        is_selective || verifier == Verifier::ToolCalls || !self.trains_on_bare_prompts()
+        let calls_tools = verifier == Verifier::ToolCalls || self.data.tools.is_some();
+        is_selective || calls_tools || !self.trains_on_bare_prompts()
     }
 
     /// Whether `eval.reward` can measure the completions of an example with this reference answer.
@@ -42,9 +43,9 @@ impl RunConfig {
 
     fn trains_on_bare_prompts(&self) -> bool {
         // Earlier releases skipped such rows as bad ones, and their configs must train on the same examples.
-        let is_of_earlier_release =
-            self.teacher.top_k.is_none() && self.algorithm.completions_per_prompt > 1;
-        let skips_them = self.data.bad_rows == BadRows::Skip && is_of_earlier_release;
+        // None of those has one completion per prompt.
+        let skips_them =
+            self.data.bad_rows == BadRows::Skip && self.algorithm.completions_per_prompt > 1;
         self.is_pure_distillation() && self.data.pass_rate.is_none() && !skips_them
     }
 }

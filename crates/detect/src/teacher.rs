@@ -21,6 +21,8 @@ pub struct TeacherRun {
     pub name: String,
     /// `data.chat_template` is only set if the student's own template is another one.
     pub config: RunConfig,
+    /// The ids of the examples that the run has held out, if it has stored them.
+    pub held_out: Option<Vec<String>>,
 }
 
 impl Teacher {

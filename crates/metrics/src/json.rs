@@ -8,7 +8,7 @@ use tina_proto::v1;
 
 use crate::{Metric, Metrics, Source, StepRecord, wire};
 
-/// These are null in a step in which nothing was scored, and in pure distillation.
+/// These are null in a step in which nothing was scored.
 const OF_SCORES: [Metric; 4] = [
     Metric::RewardMean,
     Metric::RewardStd,
@@ -34,7 +34,7 @@ pub fn step(record: &StepRecord) -> Value {
     add_other_metrics(&mut json, Source::Coordinator, &record.metrics);
     add_other_metrics(&mut json["learner"], Source::Learner, &record.metrics);
 
-    if record.is_unscored() || record.is_pure_distillation() {
+    if record.is_unscored() {
         for metric in OF_SCORES {
             json[metric.field_name()] = Value::Null;
         }

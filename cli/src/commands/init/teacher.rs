@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
+use tina_config::RunConfig;
 use tina_config::{AdapterName, RunReference, scheme};
+use tina_data::Dataset;
 use tina_detect::{Teacher, TeacherRun};
 use tina_model::{ADAPTER_CONFIG, AdapterFolder, Device, TextModel};
 use tina_prepare::{TeacherError, check_teacher_model};
@@ -123,6 +125,34 @@ fn from_adapter(folder: &str) -> Result<Opened, Failure> {
     Ok(opened)
 }
 
+/// Warns if a config that draws its held-out examples as the teacher's run did gets other ones. That
+/// happens if the run has filtered its rows in another way.
+pub(super) fn check_held_out(teacher: &Teacher, config: &RunConfig, dataset: &Dataset) {
+    let Some(TeacherRun {
+        name,
+        held_out: Some(ids),
+        ..
+    }) = &teacher.run
+    else {
+        return;
+    };
+    if config.data.held_out_seed.is_none() || config.data.held_out_source.is_some() {
+        return;
+    }
+
+    let held_out = dataset.held_out(usize::MAX);
+    let seen = held_out.iter().filter(|prompt| !ids.contains(&prompt.id));
+    let seen = seen.count();
+    if seen > 0 {
+        eprintln!(
+            "\nwarning: {name} didn't hold out {seen} of these {} held-out examples, so the teacher may \
+             have trained on them; copy its filters and limits from [data] in {name}/config.toml, or set \
+             data.held_out_source",
+            held_out.len()
+        );
+    }
+}
+
 /// Without a name, this takes the run's best adapter, or the latest one if it has no evaluation.
 fn from_run(folder: &Path, name: Option<AdapterName>) -> Result<Opened, Failure> {
     let run = arguments::open_run(folder, None)?;
@@ -141,6 +171,9 @@ fn from_run(folder: &Path, name: Option<AdapterName>) -> Result<Opened, Failure>
     if let Some(project) = Path::new(&config.run.dir).parent().map(Path::to_owned) {
         config.find_programs_in(&project);
     }
+    let held_out = run.stored_held_out()?;
+    let held_out = held_out.map(|all| all.iter().map(|prompt| prompt.id.clone()).collect());
+
     let shown = folder.display().to_string();
     let shown = shown.trim_end_matches('/').to_owned();
     Ok(Opened {
@@ -151,6 +184,7 @@ fn from_run(folder: &Path, name: Option<AdapterName>) -> Result<Opened, Failure>
             run: Some(TeacherRun {
                 name: shown,
                 config,
+                held_out,
             }),
         },
     })

@@ -396,8 +396,35 @@ fn reference_answers(
         }
     });
     match found {
-        Err(_) if !format.needs_answer_in(row) => Ok(Vec::new()),
+        Err(_) if may_lack_answer(row, format) => Ok(Vec::new()),
         found => found,
+    }
+}
+
+/// Whether a row whose answer can't be read is still an example. If a verifier would use the answer, it
+/// may be missing in pure distillation, but not wrong.
+fn may_lack_answer(row: &Row, format: &RowFormat) -> bool {
+    if format.needs_answer_in(row) {
+        return false;
+    }
+    let mut rewards = format.rewards.iter();
+    if !rewards.any(|reward| reward.verifies && reward.applies_to(row)) {
+        return true;
+    }
+
+    target::value(row, format)
+        .ok()
+        .as_ref()
+        .is_none_or(is_blank)
+}
+
+fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::String(text) => text.trim().is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_blank),
+        Value::Bool(_) | Value::Number(_) => false,
     }
 }
 
@@ -410,7 +437,7 @@ fn written_by_task(
     input: &str,
 ) -> Result<Vec<String>, ExampleError> {
     match write_target(row, format, task, texts, input) {
-        Err(_) if !format.needs_answer_in(row) => Ok(Vec::new()),
+        Err(_) if may_lack_answer(row, format) => Ok(Vec::new()),
         written => written,
     }
 }

@@ -10,6 +10,8 @@ use crate::{Filter, rows::Row};
 pub struct RowReward {
     pub filter: Vec<Filter>,
     pub needs_answer: bool,
+    /// Whether the reward compares with the reference answer, if the row has one.
+    pub verifies: bool,
 }
 
 impl RowReward {
@@ -17,6 +19,7 @@ impl RowReward {
         Self {
             filter: filter_of(reward),
             needs_answer: config.requires_references(reward),
+            verifies: reward.kind.rule().verifier().is_some(),
         }
     }
 

@@ -218,6 +218,8 @@ pub fn read_for_evaluation(config: &RunConfig, source: &str) -> Result<Vec<Examp
     )?;
     spec.format.filter.clear();
     spec.format.is_held_out = true;
+    // Even pure distillation can't measure a row without an answer.
+    spec.format.needs_answer |= config.is_pure_distillation() && config.eval_verifier().is_some();
     Ok(read_examples(&spec.source, &spec.format, BadRows::Fail)?.examples)
 }
 

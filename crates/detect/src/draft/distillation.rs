@@ -3,7 +3,7 @@
 use super::{Destination, Draft, from_folder_of, text::text};
 use crate::{DetectError, Request, Teacher, rewards::Rewards, table::Table};
 
-// These settings did best in the comparison of `docs/results.md`.
+// These are the settings of `examples/countdown/distill.toml`, with a round number of steps.
 const TOP_K: u32 = 32;
 const PROMPTS_PER_STEP: u32 = 16;
 const COMPLETIONS_PER_PROMPT: u32 = 1;

@@ -63,7 +63,7 @@ impl Draft {
         to: &Destination<'_>,
         own: &mut Distillation,
     ) {
-        let TeacherRun { name, config } = run;
+        let TeacherRun { name, config, .. } = run;
         match self.check_template(config, request, table) {
             Ok(()) => {
                 self.inherit_template(config, table, own);
@@ -205,7 +205,7 @@ impl Draft {
     }
 
     fn inherit_reward(&mut self, run: &TeacherRun, reward: &Reward, own: &mut Distillation) {
-        let TeacherRun { name, config } = run;
+        let TeacherRun { name, config, .. } = run;
         let section = format!("reward.{}", config.eval_reward());
         let mut toml = format!(
             "[[reward]]\n# The reward that the teacher was evaluated with.\nkind = {}\nname = {}\n",
@@ -233,7 +233,7 @@ impl Draft {
 
     /// On the run's own dataset, another split would evaluate on examples that the teacher was trained on.
     fn inherit_held_out(&mut self, run: &TeacherRun, request: &Request, own: &mut Distillation) {
-        let TeacherRun { name, config } = run;
+        let TeacherRun { name, config, .. } = run;
         let data = &config.data;
         let is_same = |source: &String| is_same_file(source, &request.source);
         if !data.source.as_ref().is_some_and(is_same)

@@ -189,9 +189,10 @@ impl Trial {
             completions_per_prompt: size,
             warmup_steps: config.sft.steps,
             groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
-            advice: match &teacher {
-                Some(teacher) => teacher.advise(config),
-                None => advise(config, &findings),
+            advice: match teacher.as_ref().map(|teacher| teacher.advise(config)) {
+                Some(advice) if advice.key.is_some() || config.is_pure_distillation() => advice,
+                // Rewards that train need their own advice too.
+                _ => advise(config, &findings),
             },
             teacher,
             tests: None,

@@ -37,12 +37,16 @@ impl TorchPlan {
         let training = if workload.trains && !workload.is_synchronous {
             let gradients = gpu_gradient_bytes(parameters, workload.completions_per_step);
             let own = pass.working + pass.vocabulary + pass.activations(0) + gradients;
-            // A teacher's pass comes first. Its activations are assumed to grow with the hidden size.
-            let teacher_hidden = teacher.map_or(0, |teacher| teacher.hidden_size);
-            own.max(
-                pass.vocabulary
-                    + pass.working * teacher_hidden / decoder.config().hidden_size.max(1),
-            )
+
+            // A teacher's pass comes first, and is never split. Its activations are assumed to grow with
+            // the hidden size.
+            let rows = longest.max(workload.micro_batch_tokens);
+            let whole = decoder.pass_memory(&PassShape::at_most(rows, longest), None);
+            let teacher_pass = teacher.map_or(0, |teacher| {
+                let hidden_size = decoder.config().hidden_size.max(1);
+                whole.vocabulary + whole.working * teacher.hidden_size / hidden_size
+            });
+            own.max(teacher_pass)
         } else {
             0
         };

@@ -1,7 +1,7 @@
 //! Pure distillation also trains on rows without a reference answer. A verifier can't measure those, so
 //! they are never held out.
 
-use tina_config::RunConfig;
+use tina_config::{RunConfig, SourceSection};
 
 use crate::{DataError, prompts::packed::PackedPrompts};
 
@@ -53,6 +53,14 @@ impl<'a> Measurable<'a> {
                  this key to distil without evaluations",
                 data.answer_field
             )));
+        }
+        let names_fields = |source: &SourceSection| source.answer_field.is_some();
+        if !data.answer_fields.is_empty() || data.sources.iter().any(names_fields) {
+            return Err(DataError::Other(
+                "data: no row has a reference answer in the fields that are named for it; correct their \
+                 names, or remove those keys to distil without evaluations"
+                    .to_owned(),
+            ));
         }
         if !self.config.eval.suites.is_empty() {
             return Err(DataError::Other(

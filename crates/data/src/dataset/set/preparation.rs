@@ -66,7 +66,15 @@ impl Preparation {
                 settings.remove(&key.key);
             }
         }
-        settings == stored.settings && self.sources == stored.sources && self.model == stored.model
+
+        // Examples that all have reference answers also serve pure distillation, which needs none.
+        let mut sources = self.sources.clone();
+        for (source, stored) in sources.iter_mut().zip(&stored.sources) {
+            if config.is_pure_distillation() && stored["answered_rows"].is_null() {
+                source["answered_rows"] = Value::Null;
+            }
+        }
+        settings == stored.settings && sources == stored.sources && self.model == stored.model
     }
 
     /// Whether each source is one that a stored preparation has too.
