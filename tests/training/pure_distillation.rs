@@ -178,8 +178,10 @@ fn only_rows_with_answers_are_held_out_and_measured() {
     assert_has(&output(&bench, earlier, 0), &["total: 8 to train on"]);
 
     // An answer may be missing, but not unreadable.
-    let labels = "data run.toml --set data.label_names=['no','yes']";
-    assert_has(&output(&bench, labels, 1), &["rows.jsonl", "label"]);
+    let rows = fs::read_to_string(bench.path("rows.jsonl")).unwrap();
+    let odd = r#"{"question": "odd", "answer": {"value": {"x": 1}}}"#;
+    fs::write(bench.path("rows.jsonl"), rows + odd).unwrap();
+    assert_has(&output(&bench, "data run.toml", 1), &["rows.jsonl:25"]);
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl RunConfig {
 /// Allows one completion per prompt only if nothing compares the completions of a group.
 pub(super) fn check_group_size(config: &RunConfig, reader: &mut ConfigReader) {
     let algorithm = &config.algorithm;
-    if algorithm.completions_per_prompt > 1 {
+    if algorithm.completions_per_prompt != 1 {
         return;
     }
     if !config.is_pure_distillation() {
