@@ -216,12 +216,22 @@ fn write_config(
     if let Some(doubt) = doubt {
         eprintln!("\n{}", readings::warning(args, &doubt));
     }
-    let name = out.display();
+
     println!(
-        "\nWrote {name}. Derived from the model: {}",
+        "\nWrote {}. Derived from the model: {}",
+        out.display(),
         derived.join(", ")
     );
-    match to_do.or_else(|| ReferenceReport::new(&config, &dataset, false).error_message()) {
+    let complaint =
+        to_do.or_else(|| ReferenceReport::new(&config, &dataset, false).error_message());
+    print_next_step(&config, out, complaint);
+    Ok(())
+}
+
+/// Says how to start the run. `complaint` is what the user must still correct.
+fn print_next_step(config: &RunConfig, file: &Path, complaint: Option<String>) {
+    let name = file.display();
+    match complaint {
         Some(complaint) if config.is_sft_only() => {
             println!(
                 "Evaluations will say little, because {complaint}\nStart it with: tina up {name}"
@@ -237,7 +247,6 @@ fn write_config(
         ),
         None => println!("Start it with: tina up {name}"),
     }
-    Ok(())
 }
 
 /// Writes the file that the reward needs, unless the user has their own. Returns what the user still

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use tina_config::RunConfig;
-use tina_config::{AdapterName, RunReference, scheme};
+use tina_config::{AdapterName, RunConfig, RunReference, scheme};
 use tina_data::Dataset;
 use tina_detect::{Teacher, TeacherRun};
 use tina_model::{ADAPTER_CONFIG, AdapterFolder, Device, TextModel};
