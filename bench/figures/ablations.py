@@ -1,13 +1,14 @@
-"""Measures GRPO on the word problems with its controls and at three ranks, for docs/paper.md."""
+"""Measures GRPO on the word problems, with its controls and at three ranks."""
 
 import random
-import statistics
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
-from experiments import ASDIV, Experiment, difference_text, percent
-from tables import Table
+from experiments import ASDIV, Experiment, reported_gain
+from tables import Cell, Table, count, figure, percent, percents
 
 SEEDS = [1, 2, 3]
 TEST_PROBLEMS = 200
@@ -17,27 +18,12 @@ BARE_NUMBER = r"sampling.regex=[0-9]+(\.[0-9]+)?"
 CONFIG = "word_problems.toml"
 RANKS = [4, 16, 64]
 RANK_SEEDS = [1, 2]
-CONDITIONS = {
-    CONFIG: "correctness reward, rank 16",
-    "ablations/format_reward.toml": "format reward alone, rank 16",
-    "ablations/random_reward.toml": "random rewards, rank 16",
+REWARDS = {
+    CONFIG: "GRPO on correctness",
+    "ablations/format_reward.toml": "GRPO on the format alone",
 }
-
-
-def run_name(seed: int) -> str:
-    """Names the run that has the correctness reward."""
-    return f"rewards/word_problems+run.seed={seed}"
-
-
-def row(description: str, accuracies: list[float], lengths: list[float]) -> list[str]:
-    by_seed = ", ".join(map(percent, accuracies))
-    return [description, by_seed, percent(statistics.fmean(accuracies)), f"{statistics.fmean(lengths):.0f}"]
-
-
-def results(experiment: Experiment, seed: int, adapters: list[str], options: list[str]) -> list[dict[str, Any]]:
-    """Evaluates adapters of the run that has the correctness reward."""
-    report = experiment.evaluate(run_name(seed), adapters, options)
-    return [adapter["suites"][0] for adapter in report["adapters"]]
+RANDOM_REWARD = "ablations/random_reward.toml"
+HEAD = ["Model", "Accuracy by seed (%)", "Mean (%)", "Tokens per answer"]
 
 
 def common_settings(experiment: Experiment) -> dict[str, object]:
@@ -50,31 +36,58 @@ def common_settings(experiment: Experiment) -> dict[str, object]:
     return common | {"data.source": asdiv, "data.held_out_source": test}
 
 
+def train(experiment: Experiment, config: str) -> list[dict[str, Any]]:
+    """Returns the report of each seed's run."""
+    settings = common_settings(experiment)
+    return [experiment.train(config, f"{Path(config).stem}-{seed}", settings | {"run.seed": seed}) for seed in SEEDS]
+
+
+def row(description: str, accuracies: list[float], lengths: list[float]) -> list[Cell]:
+    return [description, percents(accuracies), percent(fmean(accuracies)), count(fmean(lengths))]
+
+
+def row_of_evaluations(description: str, evaluations: list[dict[str, Any]]) -> list[Cell]:
+    lengths = [evaluation["completion_tokens_mean"] for evaluation in evaluations]
+    return row(description, [evaluation["accuracy"] for evaluation in evaluations], lengths)
+
+
+def row_of_bare_numbers(experiment: Experiment, description: str, runs: list[str], adapter: str) -> list[Cell]:
+    reports = [experiment.evaluate(run, [adapter], ["--set", BARE_NUMBER]) for run in runs]
+    suites = [report["adapters"][0]["suites"][0] for report in reports]
+    return row(description, [one["pass_at_1"]["value"] for one in suites], [one["length_mean"] for one in suites])
+
+
+def measure_word_problems(experiment: Experiment) -> Table:
+    base = experiment.evaluate_baseline(CONFIG, "base", common_settings(experiment))
+    rows = [[*row_of_evaluations("base model", [base]), ""]]
+    for config, description in REWARDS.items():
+        reports = train(experiment, config)
+        minutes = figure("{:.1f}", fmean(report["seconds"] for report in reports) / 60)
+        rows.append([*row_of_evaluations(description, [report["evals"][-1] for report in reports]), minutes])
+    return Table([*HEAD, "Minutes per run"], rows)
+
+
+def measure_controls(experiment: Experiment) -> Table:
+    # The folder of the main table is used, so that its runs are trained only once.
+    experiment = replace(experiment, folder=experiment.folder.with_name("word_problems"))
+    experiment.folder.mkdir(exist_ok=True)
+    runs = [report["name"] for report in train(experiment, CONFIG)]
+
+    rows = [
+        row_of_evaluations("GRPO on random rewards", [one["evals"][-1] for one in train(experiment, RANDOM_REWARD)]),
+        row_of_bare_numbers(experiment, "base model, forced to give a bare number", runs[:1], "base"),
+        row_of_bare_numbers(experiment, "GRPO on correctness, forced to give a bare number", runs, "latest"),
+    ]
+    return Table(HEAD, rows)
+
+
 def measure_ranks(experiment: Experiment) -> Table:
     vary: dict[str, Sequence[object]] = {"lora.rank": RANKS, "run.seed": RANK_SEEDS}
     swept = experiment.sweep([CONFIG], "ranks", vary, common_settings(experiment))
-    rows = []
+    rows: list[list[Cell]] = []
     for rank in RANKS:
         setting = swept[f"lora.rank={rank}"]
-        by_seed = ", ".join(percent(run["score"]) for run in setting["runs"])
-        rows.append([str(rank), by_seed, percent(setting["mean"]), difference_text(setting)])
+        by_seed = percents(run["score"] for run in setting["runs"])
+        difference = reported_gain(setting["difference"]) if setting["difference"] else "best"
+        rows.append([str(rank), by_seed, percent(setting["mean"]), difference])
     return Table(["Rank", "Accuracy by seed", "Mean", "Difference to the best"], rows)
-
-
-def measure(experiment: Experiment) -> Table:
-    swept = experiment.sweep(list(CONDITIONS), "rewards", {"run.seed": SEEDS}, common_settings(experiment))
-    rows = []
-    for config, description in CONDITIONS.items():
-        reports = experiment.member_reports("rewards", swept[Path(config).stem])
-        last = [report["evals"][-1] for report in reports]
-        lengths = [one["completion_tokens_mean"] for one in last]
-        rows.append(row(description, [one["accuracy"] for one in last], lengths))
-
-    for description, adapter, seeds, more in [
-        ("base model, forced to give a bare number", "base", SEEDS[:1], ["--set", BARE_NUMBER]),
-        ("rank 16, forced to give a bare number", "latest", SEEDS, ["--set", BARE_NUMBER]),
-    ]:
-        suites = [results(experiment, seed, [adapter], more)[0] for seed in seeds]
-        accuracies, lengths = [one["pass_at_1"]["value"] for one in suites], [one["length_mean"] for one in suites]
-        rows.append(row(description, accuracies, lengths))
-    return Table(["Model", "Accuracy by seed", "Mean", "Tokens per answer"], rows)

@@ -1,10 +1,10 @@
-"""Runs the baselines of bench/peers/simple_baselines.py, for docs/results.md."""
+"""Runs the baselines of bench/peers/simple_baselines.py."""
 
 import json
 import subprocess
 
-from experiments import ROOT, Experiment, percent
-from tables import Table
+from experiments import ROOT, Experiment
+from tables import Cell, Table, count, percent
 
 INTENT_DATASETS = ("intents150.csv", "intents150_test.csv")
 
@@ -17,5 +17,5 @@ def scores(experiment: Experiment, name: str) -> dict[str, float]:
 
 def measure_linear_classifier(experiment: Experiment) -> Table:
     result = scores(experiment, "intents")
-    row = ["CLINC150", f"{result['training_seconds']:.0f}", percent(result["accuracy"])]
+    row: list[Cell] = ["CLINC150", count(result["training_seconds"]), percent(result["accuracy"])]
     return Table(["Dataset", "Training (s)", "Test accuracy (%)"], [row])

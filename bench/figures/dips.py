@@ -1,4 +1,4 @@
-"""Measures which settings keep accuracy from falling in the first RL steps, for docs/ablations.md."""
+"""Measures which settings keep accuracy from falling in the first RL steps."""
 
 import statistics
 import subprocess
@@ -8,7 +8,7 @@ from itertools import accumulate
 from pathlib import Path
 
 from experiments import EXAMPLES, Experiment
-from tables import Table
+from tables import Cell, Figure, Table, count, figure, joined
 
 SEEDS = [1, 2]
 STEPS = 24
@@ -110,12 +110,13 @@ def largest_fall(accuracies: list[float]) -> float:
     return max(best - now for best, now in zip(accumulate(accuracies, max), accuracies, strict=True))
 
 
-def cell(by_seed: list[float]) -> str:
-    return f"{100 * statistics.fmean(by_seed):.0f} ({', '.join(f'{100 * value:.0f}' for value in by_seed)})"
+def cell(by_seed: list[float]) -> Figure:
+    seeds = joined(count(100 * value) for value in by_seed)
+    return figure(f"{{:.0f}} ({seeds.format})", 100 * statistics.fmean(by_seed), *seeds.values)
 
 
 def measure(experiment: Experiment) -> Table:
-    rows = [[name] for name in variants(LEARNING_RATE, STEPS)]
+    rows: list[list[Cell]] = [[name] for name in variants(LEARNING_RATE, STEPS)]
     head = ["Setting"]
     for task in TASKS:
         write_data(experiment, task)

@@ -1,4 +1,4 @@
-"""Compares ways to teach a fresh adapter in equal CPU time, for docs/results.md."""
+"""Compares ways to teach a fresh adapter in equal CPU time."""
 
 import os
 import signal
@@ -11,10 +11,10 @@ from statistics import fmean
 from typing import Any
 
 import tomllib
-from experiments import ASDIV, EXAMPLES, Experiment, percent, read_jsonl, set_options
+from experiments import ASDIV, EXAMPLES, Experiment, read_jsonl, set_options
 from learning import PLAIN
 from learning_tasks import Settings, make_data, write_splits
-from tables import Table
+from tables import Cell, Table, count, figure, joined, percent, percents
 
 SMALL = "hf:HuggingFaceTB/SmolLM2-135M-Instruct"
 LARGE = "hf:HuggingFaceTB/SmolLM2-360M-Instruct"
@@ -43,7 +43,7 @@ class Task:
     teacher_model: str
     question_field: str
     prepare: Callable[[Experiment, Path], None]
-    # Base models need more tokens to finish than the run allows (docs/results.md).
+    # Base models need more tokens to finish than the run allows.
     eval_options: tuple[str, ...] = ()
 
 
@@ -211,24 +211,24 @@ def students(experiment: Experiment, pair: Pair) -> dict[str, list[Run]]:
     }
 
 
-def cost(runs: list[Run]) -> list[str]:
-    return [f"{runs[0].completions:,}", f"{fmean(run.cpu_seconds for run in runs) / 60:.1f}"]
+def cost(runs: list[Run]) -> list[Cell]:
+    return [count(runs[0].completions), figure("{:.1f}", fmean(run.cpu_seconds for run in runs) / 60)]
 
 
-def rows_of(experiment: Experiment, pair: Pair) -> list[list[str]]:
+def rows_of(experiment: Experiment, pair: Pair) -> list[list[Cell]]:
     teacher = teacher_of(experiment, pair.task)
     methods = students(experiment, pair)
     base = accuracy(experiment, pair.task, methods["GRPO"][0], "base")
     goal = accuracy(experiment, pair.task, teacher)
-    rows = [
+    rows: list[list[Cell]] = [
         [pair.label, "the student's base model", "", "", percent(base), ""],
         ["", "the teacher, by GRPO", *cost([teacher]), percent(goal), ""],
     ]
 
     for label, runs in methods.items():
         found = [accuracy(experiment, pair.task, run) for run in runs]
-        shares = [f"{100 * (one - base) / (goal - base):.0f}" for one in found]
-        rows.append(["", label, *cost(runs), ", ".join(map(percent, found)), ", ".join(shares)])
+        shares = joined(count(100 * (one - base) / (goal - base)) for one in found)
+        rows.append(["", label, *cost(runs), percents(found), shares])
     return rows
 
 

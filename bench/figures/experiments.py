@@ -11,17 +11,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tables import Figure, gain
+
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 ASDIV = "asdiv.jsonl"
+# The limit of training can truncate a base model's correct answers, so baselines get this one.
+BASELINE_MAX_TOKENS = 200
 
 
 def set_options(settings: dict[str, object]) -> list[str]:
     return [part for key, value in settings.items() for part in ("--set", f"{key}={value}")]
-
-
-def percent(share: float) -> str:
-    return f"{100 * share:.1f}"
 
 
 def read_jsonl(path: Path) -> list[dict[str, Any]]:
@@ -36,12 +36,9 @@ def majority_accuracy(folder: Path, correct_answers: Callable[[dict[str, Any]], 
     return sum(best in correct_answers(row) for row in test) / len(test)
 
 
-def difference_text(setting: dict[str, Any]) -> str:
-    """Formats the difference of a sweep's setting to the best one, in points."""
-    if setting["difference"] is None:
-        return "best"
-    value, low, high = (f"{100 * setting['difference'][key]:+.1f}" for key in ("value", "low", "high"))
-    return f"{value} ({low} to {high})"
+def reported_gain(difference: dict[str, float]) -> Figure:
+    """Converts a difference that Tina reports, with its interval, to points."""
+    return gain(100 * difference["value"], 100 * difference["low"], 100 * difference["high"])
 
 
 def metric_of(evaluation: dict[str, Any], name: str) -> float:
@@ -125,6 +122,10 @@ class Experiment:
         evaluation: dict[str, Any] = self.train(config, name, settings | smallest)["evals"][0]
         return evaluation
 
+    def evaluate_baseline(self, config: str, name: str, settings: dict[str, object]) -> dict[str, Any]:
+        """Evaluates the base model with room to finish."""
+        return self.evaluate_base(config, name, settings | {"eval.max_tokens": BASELINE_MAX_TOKENS})
+
     def sweep(
         self, configs: list[str], name: str, vary: dict[str, Sequence[object]], settings: dict[str, object]
     ) -> dict[str, dict[str, Any]]:
@@ -138,9 +139,6 @@ class Experiment:
             done.check_returncode()
         result = json.loads(done.stdout)
         return {setting["label"]: setting for setting in result["settings"]}
-
-    def member_reports(self, sweep: str, setting: dict[str, Any]) -> list[dict[str, Any]]:
-        return [self.report(f"{sweep}/{run['name']}") for run in setting["runs"]]
 
     def evaluate(self, name: str, adapters: list[str], options: list[str]) -> dict[str, Any]:
         return self.json_of("eval", f"runs/{name}", "--adapter", ",".join(adapters), *options)

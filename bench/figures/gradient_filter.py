@@ -1,11 +1,11 @@
-"""Compares SFT with and without gradient filtering on CLINC150, for docs/ablations.md."""
+"""Compares SFT with and without gradient filtering on CLINC150."""
 
 import statistics
 from typing import Any
 
-from experiments import Experiment, percent
+from experiments import Experiment
 from recipe import KEY_DEFAULTS, RECIPE
-from tables import Table
+from tables import Cell, Figure, Table, figure, percents
 
 DATASET = "intents150.csv"
 TOLERANCES = [0.0, 0.002]
@@ -13,11 +13,11 @@ VALIDATION: dict[str, object] = {"data.held_out": 400, "eval.problems": 400, "ev
 SHORT_RUN = RECIPE | {"run.steps": 60, "sft.steps": 60, "algorithm.prompts_per_step": 16}
 
 
-def mean_seconds(reports: list[dict[str, Any]], key: str) -> str:
-    return f"{statistics.fmean(step['learner'][key] for report in reports for step in report['steps']):.2f}"
+def mean_seconds(reports: list[dict[str, Any]], key: str) -> Figure:
+    return figure("{:.2f}", statistics.fmean(step["learner"][key] for report in reports for step in report["steps"]))
 
 
-def compare(experiment: Experiment, name: str, recipe: dict[str, object], seeds: list[int]) -> list[list[str]]:
+def compare(experiment: Experiment, name: str, recipe: dict[str, object], seeds: list[int]) -> list[list[Cell]]:
     """Trains with each tolerance in turn, so that changing load affects all of them alike."""
     config = str(experiment.folder / "clinc.toml")
     reports: dict[float, list[dict[str, Any]]] = {tolerance: [] for tolerance in TOLERANCES}
@@ -25,11 +25,11 @@ def compare(experiment: Experiment, name: str, recipe: dict[str, object], seeds:
         for number, tolerance in enumerate(TOLERANCES):
             settings = VALIDATION | recipe | {"run.seed": seed, "sft.gradient_filter": tolerance}
             reports[tolerance].append(experiment.train(config, f"{name}-{seed}-{number}", settings))
-    rows = []
+    rows: list[list[Cell]] = []
     for tolerance, runs in reports.items():
         seconds = [mean_seconds(runs, key) for key in ("seconds_forward", "seconds_backward", "seconds_total")]
-        accuracies = ", ".join(percent(run["evals"][-1]["accuracy"]) for run in runs)
-        rows.append([f"{name}, {runs[0]['done']} steps", f"{tolerance:g}", *seconds, accuracies])
+        accuracies = percents(run["evals"][-1]["accuracy"] for run in runs)
+        rows.append([f"{name}, {runs[0]['done']} steps", figure("{:g}", tolerance), *seconds, accuracies])
     return rows
 
 

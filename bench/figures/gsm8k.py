@@ -1,4 +1,4 @@
-"""Measures GRPO on GSM8K for docs/paper.md, at the training's token limit and at a generous one."""
+"""Measures GRPO on GSM8K, at the training's token limit and at a generous one."""
 
 import json
 import math
@@ -9,8 +9,8 @@ import subprocess
 from contextlib import closing
 from dataclasses import dataclass
 
-from experiments import EXAMPLES, Experiment, percent, set_options
-from tables import Table
+from experiments import EXAMPLES, Experiment, set_options
+from tables import Cell, Figure, Table, count, gain, joined, percent
 
 CONFIG = "gsm8k.toml"
 TEST_PROBLEMS = 500
@@ -57,12 +57,12 @@ def score(experiment: Experiment, completions: list[Completion], limit: int, set
     return [float(json.loads(line)["correct"]) for line in scored.stdout.splitlines()]
 
 
-def paired_gain(before: list[float], after: list[float]) -> str:
-    """Formats the mean difference in points, with its 95 % interval by the normal approximation."""
+def paired_gain(before: list[float], after: list[float]) -> Figure:
+    """Returns the mean difference in points, with its 95 % interval by the normal approximation."""
     differences = [100 * (new - old) for old, new in zip(before, after, strict=True)]
     mean = statistics.fmean(differences)
     margin = 1.96 * statistics.stdev(differences) / math.sqrt(len(differences))
-    return f"{mean:+.1f} ({mean - margin:+.1f} to {mean + margin:+.1f})"
+    return gain(mean, mean - margin, mean + margin)
 
 
 def measure(experiment: Experiment) -> Table:
@@ -70,13 +70,13 @@ def measure(experiment: Experiment) -> Table:
     experiment.train(CONFIG, "gsm8k", source)
     settings = set_options(source)
     both = [sample(experiment, adapter, settings) for adapter in ("base", "latest")]
-    rows = []
+    rows: list[list[Cell]] = []
     for limit in (TRAINING_LIMIT, GENEROUS_LIMIT):
         before, after = (score(experiment, completions, limit, settings) for completions in both)
         accuracies = [percent(statistics.fmean(scores)) for scores in (before, after)]
         reaching = [percent(statistics.fmean(len(one.tokens) >= limit for one in completions)) for completions in both]
         means = [statistics.fmean(min(len(one.tokens), limit) for one in completions) for completions in both]
-        lengths = ", ".join(f"{mean:.0f}" for mean in means)
-        rows.append([str(limit), *accuracies, paired_gain(before, after), ", ".join(reaching), lengths])
+        lengths = joined(map(count, means))
+        rows.append([str(limit), *accuracies, paired_gain(before, after), joined(reaching), lengths])
     head = ["Token limit", "Before", "After", "Gain", "Truncated (before, after)", "Tokens (before, after)"]
     return Table(head, rows)

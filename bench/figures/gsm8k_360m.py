@@ -1,4 +1,4 @@
-"""Measures the long run of examples/gsm8k for docs/paper.md, and draws its curve."""
+"""Measures the long run of examples/gsm8k, and draws its curve."""
 
 import json
 import re
@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from curve import Chart, Series
-from experiments import EXAMPLES, Experiment, percent, set_options
+from experiments import EXAMPLES, Experiment, set_options
 from gsm8k import paired_gain
-from tables import Table
+from tables import Cell, Table, count, figure, percent
 
 CONFIG = "gsm8k/train.toml"
 RUN = "gsm8k-360m"
@@ -32,12 +32,11 @@ NUMBER = re.compile(r"(?:(?<![\w)])-)?\d+(?:,\d{3})*(?:\.\d+)?")
 
 @dataclass
 class Policy:
-    """An adapter of a run, with the config keys that change its prompt."""
+    """An adapter of the run, with the config keys that change its prompt."""
 
     name: str
     adapter: str
     prompt_keys: dict[str, str]
-    run: str = RUN
 
 
 @dataclass
@@ -74,7 +73,7 @@ def evaluate(experiment: Experiment, policy: Policy, suite: Path, limit: int | N
         options += ["--limit", str(limit)]
     # A JSON string is also a TOML string, so the prompts keep their line breaks and backslashes.
     options += set_options({key: json.dumps(text, ensure_ascii=False) for key, text in policy.prompt_keys.items()})
-    experiment.evaluate(policy.run, [policy.adapter], options)
+    experiment.evaluate(RUN, [policy.adapter], options)
 
     # The policies have different prompts, so `tina eval` can't pair their answers itself.
     select = """SELECT c.correct, c.text, p.gold, length(c.tokens) / 4
@@ -119,26 +118,30 @@ def chart(report: dict[str, Any]) -> Chart:
     return Chart("gsm8k", "validation accuracy", [series], top=0.4, last_sft_step=SFT_STEPS)
 
 
-def cost_cells(report: dict[str, Any], last_step: int) -> list[str]:
+def cost_cells(report: dict[str, Any], last_step: int) -> list[Cell]:
     """Returns the hours and the cost of the run up to the end of a step, including earlier evaluations."""
     cost = next(step["cost_usd"] for step in report["steps"] if step["step"] == last_step)
     usd_per_hour = report["cost_usd"] / (report["seconds"] / 3600)
-    return [f"{cost / usd_per_hour:.1f}", f"${cost:.2f}"]
+    return [figure("{:.1f}", cost / usd_per_hour), figure("${:.2f}", cost)]
 
 
 def compared_policies(experiment: Experiment) -> list[Policy]:
     return [best_base_policy(experiment), Policy("sft", str(SFT_STEPS), {}), Policy("grpo", "latest", {})]
 
 
-def accuracy_rows(policies: list[Policy], evaluations: list[Evaluation]) -> list[list[str]]:
+def accuracy_rows(policies: list[Policy], evaluations: list[Evaluation]) -> list[list[Cell]]:
     """Returns a row for each policy, with its gains over the base model and over SFT."""
     base, sft, grpo = (evaluation.scores for evaluation in evaluations)
     names = [f"base, {policies[0].name} prompt", "after SFT", "after GRPO"]
-    gains = [["", ""], [paired_gain(base, sft), ""], [paired_gain(base, grpo), paired_gain(sft, grpo)]]
+    gains: list[list[Cell]] = [
+        ["", ""],
+        [paired_gain(base, sft), ""],
+        [paired_gain(base, grpo), paired_gain(sft, grpo)],
+    ]
 
-    rows = []
+    rows: list[list[Cell]] = []
     for name, evaluation, gain_cells in zip(names, evaluations, gains, strict=True):
-        mean_length = f"{statistics.fmean(evaluation.lengths):.0f}"
+        mean_length = count(statistics.fmean(evaluation.lengths))
         truncated = statistics.fmean(length >= MAX_TOKENS for length in evaluation.lengths)
         rows.append([name, percent(evaluation.accuracy()), *gain_cells, mean_length, percent(truncated)])
     return rows
@@ -150,7 +153,7 @@ def measure(experiment: Experiment) -> Table:
 
     policies = compared_policies(experiment)
     evaluations = [evaluate(experiment, policy, experiment.folder / "test.jsonl") for policy in policies]
-    costs = [["", ""], cost_cells(report, SFT_STEPS), cost_cells(report, report["done"])]
+    costs: list[list[Cell]] = [["", ""], cost_cells(report, SFT_STEPS), cost_cells(report, report["done"])]
     rows = [row + cost for row, cost in zip(accuracy_rows(policies, evaluations), costs, strict=True)]
     return Table([*ACCURACY_HEAD, "Hours", "Cost"], rows, charts=[chart(report)])
 

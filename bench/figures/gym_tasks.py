@@ -1,4 +1,4 @@
-"""Trains on five tasks of reasoning-gym that nobody tuned for, for docs/results.md.
+"""Trains on five tasks of reasoning-gym that nobody tuned for.
 
 The tasks are chosen before any training: the candidates are tried from the shortest questions to the longest, and the
 first five on which the base model's validation accuracy is in `ACCURACY_RANGE` are taken.
@@ -8,8 +8,8 @@ import json
 import subprocess
 from typing import Any
 
-from experiments import EXAMPLES, Experiment, majority_accuracy, percent, set_options
-from tables import Table
+from experiments import EXAMPLES, Experiment, majority_accuracy, reported_gain, set_options
+from tables import Cell, Table, count, figure, percent
 
 TASK_COUNT = 5
 ACCURACY_RANGE = (0.05, 0.6)
@@ -93,15 +93,15 @@ def choose_tasks(experiment: Experiment) -> list[str]:
     return chosen
 
 
-def table_row(experiment: Experiment, task: str) -> list[str]:
+def table_row(experiment: Experiment, task: str) -> list[Cell]:
     run = experiment.train(CONFIG, task, settings_of(experiment, task))
     options = set_options(settings_for_test_set(experiment, task))
     report: dict[str, Any] = experiment.evaluate(task, ["base", "latest"], options)
     before, after = (adapter["suites"][0]["pass_at_1"]["value"] for adapter in report["adapters"])
-    gain = "{:+.1f} ({:+.1f} to {:+.1f})".format(*(100 * report["changes"][0][key] for key in ("value", "low", "high")))
+    gain = reported_gain(report["changes"][0])
     majority = majority_accuracy(experiment.folder / task, lambda row: [row["answer"]])
     accuracies = [percent(majority), percent(before), percent(after)]
-    return [f"`{task}`", str(run["done"]), f"{run['seconds'] / 60:.1f}", *accuracies, gain]
+    return [f"`{task}`", count(run["done"]), figure("{:.1f}", run["seconds"] / 60), *accuracies, gain]
 
 
 def measure(experiment: Experiment) -> Table:

@@ -1,4 +1,4 @@
-"""The learning benchmark of docs/results.md, which compares exploration with plain GRPO at two learning rates."""
+"""The learning benchmark, which compares exploration with plain GRPO at two learning rates."""
 
 import math
 from dataclasses import dataclass
@@ -7,9 +7,9 @@ from statistics import fmean
 from typing import Any
 
 from curve import Chart, Series
-from experiments import Experiment, majority_accuracy, percent, read_jsonl
+from experiments import Experiment, majority_accuracy, read_jsonl
 from learning_tasks import TASKS, UNTUNED_TASKS, Settings, Task, correct_constants
-from tables import Table
+from tables import Cell, Figure, Table, count, figure, joined, percent
 
 PLAIN: Settings = {"algorithm.advantage": "group", "algorithm.self_imitation": 0, "algorithm.entropy_bonus": 0}
 EXPLORATION: Settings = {
@@ -108,12 +108,15 @@ def mean_minutes(runs: list[Run]) -> float:
     return fmean(run.minutes_by_step[-1] for run in runs)
 
 
-def cell(runs: list[Run]) -> str:
-    by_seed = ", ".join(f"{100 * run.accuracy:.0f}" for run in runs)
-    return percent(mean_accuracy(runs)) + (f" ({by_seed})" if len(runs) > 1 else "")
+def cell(runs: list[Run]) -> Figure:
+    mean = percent(mean_accuracy(runs))
+    if len(runs) == 1:
+        return mean
+    by_seed = joined(count(100 * run.accuracy) for run in runs)
+    return figure(f"{mean.format} ({by_seed.format})", *mean.values, *by_seed.values)
 
 
-def compare(experiment: Experiment, task: Task) -> tuple[list[str], list[float]]:
+def compare(experiment: Experiment, task: Task) -> tuple[list[Cell], list[float]]:
     """Returns the task's cells, and exploration's lead over the better GRPO at equal completions and minutes."""
     plain = {method: [train(experiment, task, method, task.seeds[0])] for method in ("grpo", "grpo-low")}
     best_first = max(run.accuracy for [run] in plain.values())
@@ -125,13 +128,13 @@ def compare(experiment: Experiment, task: Task) -> tuple[list[str], list[float]]
     exploring = [train(experiment, task, "exploration", seed) for seed in task.seeds]
     in_time = fmean(accuracy_within(experiment, task, run, mean_minutes(better)) for run in exploring)
 
-    cells = [
+    cells: list[Cell] = [
         f"`{task.name}`, {task.steps} steps",
         percent(majority_accuracy(experiment.folder / task.name, correct_constants)),
         percent(accuracy_before(experiment, task)),
         percent(train(experiment, task, "sft", task.seeds[0]).accuracy),
         *map(cell, (*plain.values(), exploring)),
-        f"{mean_minutes(better):.1f}, {mean_minutes(exploring):.1f}",
+        figure("{:.1f}, {:.1f}", mean_minutes(better), mean_minutes(exploring)),
     ]
     return cells, [accuracy - mean_accuracy(better) for accuracy in (mean_accuracy(exploring), in_time)]
 
@@ -140,8 +143,8 @@ def results_table(experiment: Experiment, tasks: list[Task]) -> Table:
     head = ["Task", "Constant answer", "Before", "SFT", "GRPO", "GRPO, lower rate", "Exploration", "Minutes"]
     rows = [compare(experiment, task) for task in tasks]
     means = [fmean(column) for column in zip(*(leads for _, leads in rows), strict=True)]
-    rows.append((["mean"] + [""] * (len(head) - 1), means))
-    lines = [cells + [f"{100 * lead:+.1f}" for lead in leads] for cells, leads in rows]
+    rows.append((["mean", *[""] * (len(head) - 1)], means))
+    lines = [[*cells, *(figure("{:+.1f}", 100 * lead) for lead in leads)] for cells, leads in rows]
     return Table([*head, "Lead", "Lead at equal minutes"], lines)
 
 
@@ -152,7 +155,7 @@ def reward_curve(name: str, report: dict[str, Any]) -> Series:
 
 
 def countdown_chart(experiment: Experiment) -> Chart:
-    """Returns the README's chart, with a line for each seed. It only reads runs that `compare` has trained."""
+    """Returns Countdown's chart, with a line for each seed. It only reads runs that `compare` has trained."""
     series = []
     for method, name in CHART_METHODS.items():
         for run in sorted(experiment.folder.glob(f"runs/countdown-{method}-[0-9]")):

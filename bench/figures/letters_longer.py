@@ -4,9 +4,9 @@ from dataclasses import replace
 from statistics import fmean
 
 import learning
-from experiments import Experiment, percent
+from experiments import Experiment
 from learning_tasks import LETTERS, LETTERS_DATA, LETTERS_START
-from tables import Table
+from tables import Cell, Table, figure, percent
 
 TASK = replace(LETTERS, steps=120)
 
@@ -17,14 +17,14 @@ def accuracy_on_whole_test_set(experiment: Experiment, run: str) -> float:
     return float(report["adapters"][0]["suites"][0]["pass_at_1"]["value"])
 
 
-def cells(accuracies: list[float], before: list[float]) -> list[str]:
+def cells(accuracies: list[float], before: list[float]) -> list[Cell]:
     pairs = zip(accuracies, before, strict=True)
-    return [f"{percent(after)} ({100 * (after - start):+.1f})" for after, start in pairs]
+    return [figure("{:.1f} ({:+.1f})", 100 * after, 100 * (after - start)) for after, start in pairs]
 
 
 def measure(experiment: Experiment) -> Table:
     before = [learning.accuracy_before(experiment, TASK), accuracy_on_whole_test_set(experiment, LETTERS_START)]
-    rows = [["after SFT", *map(percent, before)]]
+    rows: list[list[Cell]] = [["after SFT", *map(percent, before)]]
 
     by_seed = []
     for seed in TASK.seeds:

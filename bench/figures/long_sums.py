@@ -1,4 +1,4 @@
-"""Measures the long-sums example of docs/results.md, and draws its curves."""
+"""Measures the long-sums example, and draws its curves."""
 
 import statistics
 import subprocess
@@ -6,8 +6,8 @@ import sys
 from typing import Any
 
 from curve import Chart, Series
-from experiments import EXAMPLES, Experiment, percent, set_options
-from tables import Table
+from experiments import EXAMPLES, Experiment, set_options
+from tables import Cell, Table, figure, percent
 
 CONFIG = "long_sums/train.toml"
 SEEDS = [42, 43, 44]
@@ -73,7 +73,9 @@ def measure(experiment: Experiment) -> Table:
         Chart("long_sums_length", "tokens per answer", lengths, top=60, tick_format=".0f", last_sft_step=SFT_STEPS),
     ]
 
-    rows = [[str(seed), *map(percent, accuracies[seed]), f"{reports[seed]['seconds'] / 60:.1f}"] for seed in SEEDS]
+    rows: list[list[Cell]] = []
+    for seed in SEEDS:
+        rows.append([str(seed), *map(percent, accuracies[seed]), figure("{:.1f}", reports[seed]["seconds"] / 60)])
     means = [percent(statistics.fmean(column)) for column in zip(*accuracies.values(), strict=True)]
     head = ["After SFT", "After SFT, steps forced", "After GRPO", "Longer sums, after SFT", "Longer sums, after GRPO"]
     return Table(["Seed", *head, "Minutes"], [*rows, ["mean", *means, ""]], charts=charts)

@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 import long_sums
-from experiments import EXAMPLES, Experiment, percent
-from tables import Table
+from experiments import EXAMPLES, Experiment
+from tables import Cell, Table, count, percent
 
 # The example's settings were chosen mostly with another seed.
 SEED = 42
@@ -38,11 +38,11 @@ def train_rejection_sampling(experiment: Experiment, steps: int) -> dict[str, An
     return experiment.train(str(config), "rejection-sampling", shared_settings(experiment, steps))
 
 
-def table_row(experiment: Experiment, title: str, run: str, steps: list[dict[str, Any]]) -> list[str]:
+def table_row(experiment: Experiment, title: str, run: str, steps: list[dict[str, Any]]) -> list[Cell]:
     [accuracies] = long_sums.test_accuracies(experiment, run, ["latest"])
     sampled = sum(step["tokens_sampled"] for step in steps)
     trained = sum(step["learner"]["tokens_trained"] for step in steps)
-    return [title, str(len(steps)), f"{sampled:,}", f"{trained:,}", *map(percent, accuracies)]
+    return [title, count(len(steps)), count(sampled), count(trained), *map(percent, accuracies)]
 
 
 def measure(experiment: Experiment) -> Table:
@@ -54,7 +54,7 @@ def measure(experiment: Experiment) -> Table:
     sft_steps = train_further_sft(experiment)["steps"]
     further_sft = table_row(experiment, "further SFT", "further-sft", sft_steps)
     forced = long_sums.accuracy_with_forced_steps(experiment, "further-sft", "latest")
-    rows = [
+    rows: list[list[Cell]] = [
         table_row(experiment, "GRPO", GRPO_RUN, grpo_steps),
         table_row(experiment, "rejection sampling", "rejection-sampling", rejection_steps),
         further_sft,

@@ -1,11 +1,11 @@
-"""Trains examples/mbpp, and evaluates it on MBPP's test split, for docs/results.md."""
+"""Trains examples/mbpp, and evaluates it on MBPP's test split."""
 
 import subprocess
 import sys
 from typing import Any
 
-from experiments import EXAMPLES, Experiment, percent
-from tables import Table
+from experiments import EXAMPLES, Experiment, reported_gain
+from tables import Cell, Table, count, percent
 
 DATASET = "mbpp.jsonl"
 RUN = "mbpp"
@@ -26,6 +26,6 @@ def measure(experiment: Experiment) -> Table:
     run = train(experiment)
     report = experiment.evaluate(RUN, ["base", "latest"], ["--suite", str(experiment.folder / "test.jsonl")])
     before, after = (percent(adapter["suites"][0]["pass_at_1"]["value"]) for adapter in report["adapters"])
-    gain = "{:+.1f} ({:+.1f} to {:+.1f})".format(*(100 * report["changes"][0][key] for key in ("value", "low", "high")))
-    row = ["SmolLM2-360M-Instruct", str(run["done"]), f"{run['seconds'] / 60:.0f}", before, after, gain]
+    gain = reported_gain(report["changes"][0])
+    row: list[Cell] = ["SmolLM2-360M-Instruct", count(run["done"]), count(run["seconds"] / 60), before, after, gain]
     return Table(["Model", "Steps", "Minutes", "pass@1 before", "pass@1 after", "Gain (95 % interval)"], [row])

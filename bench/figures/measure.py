@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Measures tables of the docs on this machine, stores each in bench/results/NAME.json, and renders the pages.
+"""Measures tables on this machine, stores each in bench/results/NAME.json, and renders the pages.
 
 Finished training runs and evaluations in the output folder are reused, so the same command resumes after an
-interruption.
+interruption. `--page` also skips the tables that it has finished.
 """
 
 import argparse
+import ctypes.util
 import os
 import shutil
 import subprocess
@@ -16,17 +17,14 @@ from pathlib import Path
 
 import ablations
 import baselines
-import code_reward
 import dips
 import distillation
 import dry_runs
 import gradient_filter
 import gsm8k
 import gsm8k_360m
-import gsm8k_exploration
 import gsm8k_race
 import gym_tasks
-import kl_subsample
 import layouts
 import learning
 import letters_longer
@@ -51,7 +49,7 @@ import trl_race
 import trl_replay
 import verifier
 from experiments import ASDIV, ROOT, Experiment
-from tables import RESULTS, Provenance, Result, Table, store
+from tables import RESULTS, Provenance, Result, Table, load_all, store
 
 
 @dataclass
@@ -68,28 +66,29 @@ TABLES = {
     "speculation": Benchmark(speculation.measure, (speculation.DATASET,)),
     "models": Benchmark(models.measure),
     "quickstart": Benchmark(quickstart.measure),
+    "optimizers": Benchmark(quickstart.measure_optimizers),
     "layouts": Benchmark(layouts.measure),
     "workers": Benchmark(scaling.measure_workers),
     "pipelining": Benchmark(pipelining.measure_speed, (pipelining.SPEED_DATASET,)),
     "quantization": Benchmark(quantization.measure, (quantization.DATASET,)),
     "verifier": Benchmark(verifier.measure, (verifier.FOLDER,)),
-    "token_limit": Benchmark(token_limit.measure, (ASDIV,)),
+    "token_limit": Benchmark(token_limit.measure),
     "small_datasets": Benchmark(
         sft_runs.measure_small_datasets,
         ("intents150.csv", "intents150_test.csv", "receipts.jsonl"),
     ),
+    "word_problems": Benchmark(ablations.measure_word_problems, (ASDIV,)),
     "trl_replay": Benchmark(trl_replay.measure),
     "gpu_cost": Benchmark(dry_runs.measure_cost, (dry_runs.DATASET,)),
     "distillation_cost": Benchmark(dry_runs.measure_distillation_cost, (dry_runs.DATASET,)),
-    "forecast": Benchmark(dry_runs.measure_forecast, (dry_runs.DATASET,)),
     "paper_shape": Benchmark(paper_shape.measure),
     "gsm8k_race": Benchmark(gsm8k_race.measure, (gsm8k_race.DATASET,)),
+    "gsm8k_race_without_kl": Benchmark(gsm8k_race.measure_without_kl, (gsm8k_race.DATASET,)),
     "paper_shape_amx": Benchmark(paper_shape.measure),
-    "gsm8k_race_amx": Benchmark(gsm8k_race.measure, (gsm8k_race.DATASET,)),
+    "gsm8k_race_amx": Benchmark(gsm8k_race.measure_both, (gsm8k_race.DATASET,)),
     "trl_race": Benchmark(trl_race.measure),
     "trl_race_sft": Benchmark(trl_race.measure_sft, (gradient_filter.DATASET,)),
     "torch_race": Benchmark(torch_race.measure),
-    "kl_subsample": Benchmark(kl_subsample.measure),
     "gradient_filter": Benchmark(gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Benchmark(tasks.measure, tasks.DATASETS),
     "recipe": Benchmark(recipe.measure, recipe.DATASETS),
@@ -100,22 +99,18 @@ TABLES = {
     "dips": Benchmark(dips.measure),
     "gym_tasks": Benchmark(gym_tasks.measure),
     "mbpp": Benchmark(mbpp.measure, (mbpp.DATASET,)),
-    "code_reward": Benchmark(code_reward.measure, code_reward.DATASETS),
     "learning_untuned": Benchmark(learning.measure_untuned),
     "learning": Benchmark(learning.measure, (ASDIV,)),
     "distillation": Benchmark(distillation.measure, (ASDIV,)),
     "letters_longer": Benchmark(letters_longer.measure),
     "ranks": Benchmark(ablations.measure_ranks, (ASDIV,)),
-    "ablations": Benchmark(ablations.measure, (ASDIV,)),
+    "ablations": Benchmark(ablations.measure_controls, (ASDIV,)),
     "gsm8k": Benchmark(gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
     "gsm8k_360m": Benchmark(gsm8k_360m.measure, (gsm8k_360m.CHECKOUT,)),
-    "gsm8k_exploration": Benchmark(gsm8k_exploration.measure, (gsm8k_360m.CHECKOUT,)),
     "svamp": Benchmark(gsm8k_360m.measure_svamp, (gsm8k_360m.CHECKOUT, gsm8k_360m.SVAMP)),
 }
-TABLES_THAT_NEED_PYTHON = {
-    "code_reward",
-    "gsm8k_race",
-    "gsm8k_race_amx",
+RACES = {"gsm8k_race", "gsm8k_race_amx", "gsm8k_race_without_kl", "torch_race", "trl_race", "trl_race_sft"}
+TABLES_THAT_NEED_PYTHON = RACES | {
     "gym_tasks",
     "learning_untuned",
     "linear_classifier",
@@ -123,13 +118,12 @@ TABLES_THAT_NEED_PYTHON = {
     "paper_shape_amx",
     "tasks",
     "token_limit",
-    "torch_race",
-    "trl_race",
-    "trl_race_sft",
+    "trl_replay",
 }
-TABLES_WITHOUT_AMX = {"gsm8k_race", "paper_shape", "throughput", "trl_race", "trl_race_sft"}
+# The text around these tables describes a processor without AMX.
+TABLES_WITHOUT_AMX = {"paper_shape", "throughput"}
 # These run tests of the checkout, whatever --tina names.
-TABLES_OF_THE_CHECKOUT = {"layouts", "trl_replay", "verifier"}
+TABLES_OF_THE_CHECKOUT = {"layouts", "verifier"}
 PROFILE_BY_FOLDER = {"debug": "dev", "debugging": "debugging", "release": "release", "dist": "dist"}
 
 
@@ -150,7 +144,7 @@ def current_commit() -> str:
 def claim_folder(folder: Path, provenance: Provenance) -> None:
     """Refuses runs of another build or machine, which would be reused and then credited to this one."""
     note = folder / "provenance.txt"
-    description = f"{provenance.machine()}, {provenance.build()}"
+    description = str(provenance)
     if not any(folder.glob("*/*")):
         folder.mkdir(parents=True, exist_ok=True)
         note.write_text(description)
@@ -184,6 +178,9 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.llama} is missing; --llama names it")
     if TABLES_THAT_NEED_PYTHON & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
+    # The loader only warns about a missing library, and PyTorch would then be slower than it can be.
+    if RACES & set(names) and not ctypes.util.find_library("tcmalloc_minimal"):
+        found.append("tcmalloc is missing; on Debian, install libtcmalloc-minimal4")
     needed = "without AMX, or TINA_CPU=avx512" if has_amx() else "with AMX, and TINA_CPU unset"
     found += [f"{name} needs a processor {needed}" for name in names if not suits_processor(name)]
     for name in filter(TABLES.__contains__, names):
@@ -192,9 +189,16 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
     return found
 
 
-def main() -> None:
+def unfinished(names: list[str], provenance: Provenance, root: Path = ROOT) -> list[str]:
+    """Leaves out the tables whose stored result is already from this build and machine."""
+    finished = {name for name, result in load_all(root).items() if result.provenance == provenance}
+    return [name for name in names if name not in finished]
+
+
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("tables", nargs="*", metavar="TABLE", help=f"{', '.join(TABLES)} (default: all)")
+    parser.add_argument("--page", action="store_true", help=f"measure the tables of {render.BENCHMARKS}")
     parser.add_argument("--tina", type=Path, default=ROOT / "target/release/tina", help="the program to measure")
     parser.add_argument("--commit", help="the commit that --tina was built from (default: the checkout's)")
     parser.add_argument("--profile", help="the Cargo profile of --tina (default: from the name of its folder)")
@@ -203,13 +207,26 @@ def main() -> None:
     parser.add_argument("--llama", default="llama-batched-bench", help="llama.cpp's benchmark")
     parser.add_argument("--python", type=Path, default=Path("venv/bin/python"), help="a Python that has the baselines")
     options = parser.parse_args()
-    options.profile = options.profile or PROFILE_BY_FOLDER.get(options.tina.resolve().parent.name)
-    names = options.tables or list(filter(suits_processor, TABLES))
-    if found := problems(names, options):
-        parser.error("\n".join(found))
+    if options.page and options.tables:
+        parser.error("--page chooses the tables, so name none")
 
+    options.profile = options.profile or PROFILE_BY_FOLDER.get(options.tina.resolve().parent.name)
+    if options.page:
+        options.tables = render.page_tables(ROOT)
+    elif not options.tables:
+        options.tables = list(filter(suits_processor, TABLES))
+    if found := problems(options.tables, options):
+        parser.error("\n".join(found))
+    return options
+
+
+def main() -> None:
+    options = parse_options()
     provenance = Provenance.on_this_machine(options.commit or current_commit(), options.profile)
     claim_folder(options.out, provenance)
+    names = unfinished(options.tables, provenance) if options.page else options.tables
+    print(f"Tables to measure ({provenance}): {', '.join(names) or 'none'}", flush=True)
+
     llama = Path(shutil.which(options.llama) or options.llama).absolute()
     # Resolving the link would leave the virtual environment.
     python = options.python.absolute()

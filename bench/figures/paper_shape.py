@@ -1,9 +1,9 @@
-"""Compares Tina with PyTorch and llama.cpp at the width and length of the paper, for docs/performance.md."""
+"""Compares Tina with PyTorch and llama.cpp at the width and length of the paper."""
 
 import subprocess
 
 from experiments import ROOT, Experiment
-from tables import Table
+from tables import Cell, Table
 from throughput import llama_options, peaks_sentence, peer_cells, results_of
 
 # The title of each workload in the output of `tina-bench cpu`, with its description and its unit.
@@ -33,12 +33,12 @@ def measure(experiment: Experiment) -> Table:
             record.write_text(experiment.bench("cpu", "--only", workload, "--runs", str(runs), *options))
         output += record.read_text()
 
-    rows = []
+    rows: list[list[Cell]] = []
     for title, description, unit in WORKLOADS:
         peers = results_of(output, title)
         ours = peers.pop("tina")
         torch = {name: result for name, result in peers.items() if name.startswith("torch")}
         llama = {name: result for name, result in peers.items() if name not in torch}
-        rows.append([description, ours.text(unit), *peer_cells(ours, torch, unit), *peer_cells(ours, llama, unit)])
+        rows.append([description, ours.cell(unit), *peer_cells(ours, torch, unit), *peer_cells(ours, llama, unit)])
     head = ["Workload", "Tina", "PyTorch", "Speedup", "llama.cpp", "Speedup over llama.cpp"]
     return Table(head, rows, [peaks_sentence((experiment.folder / "train.txt").read_text())])

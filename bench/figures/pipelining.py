@@ -1,4 +1,4 @@
-"""Measures how fast pipelined training samples, and how well it learns, for docs/performance.md."""
+"""Measures how fast pipelined training samples, and how well it learns."""
 
 import contextlib
 import re
@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import long_sums
-from experiments import ASDIV, EXAMPLES, Experiment, percent, set_options
-from tables import Table
+from experiments import ASDIV, EXAMPLES, Experiment, set_options
+from tables import Cell, Table, count, figure, gain, percents
 
 STALENESS = 4
 SEEDS = [42, 43, 44]
@@ -70,7 +70,7 @@ def sampling_rate(steps: list[dict[str, Any]]) -> float:
 
 
 def measure_speed(experiment: Experiment) -> Table:
-    rows = []
+    rows: list[list[Cell]] = []
     for prompts in [1, 2]:
         runs = [
             experiment.train(SPEED_CONFIG, f"{title}-{prompts}", speed_settings(experiment, prompts, staleness))[
@@ -79,15 +79,17 @@ def measure_speed(experiment: Experiment) -> Table:
             for title, staleness in [("synchronous", 0), ("pipelined", STALENESS)]
         ]
         synchronous, pipelined = map(sampling_rate, runs)
-        seconds = [f"{statistics.fmean(step['seconds_total'] for step in steps):.1f}" for steps in runs]
-        rates = [f"{synchronous:.0f}", f"{pipelined:.0f}", f"{pipelined / synchronous:.2f}"]
-        rows.append([str(2 * prompts), *rates, " to ".join(seconds)])
+        seconds = [statistics.fmean(step["seconds_total"] for step in steps) for steps in runs]
+        rates = [count(synchronous), count(pipelined), figure("{:.2f}", pipelined / synchronous)]
+        rows.append([str(2 * prompts), *rates, figure("{:.1f} to {:.1f}", *seconds)])
     head = ["Completions per step", "Synchronous (tokens/s)", "Pipelined (tokens/s)", "Ratio", "Step (s)"]
 
     shared, separate = (peak_megabytes(experiment, share_model) for share_model in ["true", "false"])
-    memory = (
+    memory = figure(
         "With completions of 16 tokens, all processes of the pipelined run together peak at "
-        f"{shared:,.0f} MB, and at {separate:,.0f} MB with `rollout.share_model = false`."
+        "{:,.0f} MB, and at {:,.0f} MB with `rollout.share_model = false`.",
+        shared,
+        separate,
     )
     return Table(head, rows, [memory])
 
@@ -123,15 +125,15 @@ def train_word_problems(experiment: Experiment, seed: int, staleness: int) -> di
     return experiment.train("word_problems.toml", f"word-problems-{seed}-{staleness}", settings)
 
 
-def comparison_row(task: str, reports: dict[int, list[dict[str, Any]]]) -> list[str]:
+def comparison_row(task: str, reports: dict[int, list[dict[str, Any]]]) -> list[Cell]:
     """Compares the runs of each seed at their end. `reports` has them by staleness."""
     synchronous = [report["evals"][-1]["accuracy"] for report in reports[0]]
     pipelined = [report["evals"][-1]["accuracy"] for report in reports[STALENESS]]
     differences = [100 * (own - other) for own, other in zip(pipelined, synchronous, strict=True)]
     mean = statistics.fmean(differences)
     margin = T_QUANTILE * statistics.stdev(differences) / len(differences) ** 0.5
-    seeds = [", ".join(map(percent, accuracies)) for accuracies in [synchronous, pipelined]]
-    return [task, str(LEARNING_STEPS), *seeds, f"{mean:+.1f} ({mean - margin:+.1f} to {mean + margin:+.1f})"]
+    difference = gain(mean, mean - margin, mean + margin)
+    return [task, count(LEARNING_STEPS), percents(synchronous), percents(pipelined), difference]
 
 
 def measure_learning(experiment: Experiment) -> Table:

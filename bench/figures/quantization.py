@@ -1,12 +1,12 @@
-"""Measures what quantized weights cost in log-probs and in the quickstart's accuracy, for docs/ablations.md."""
+"""Measures what quantized weights cost in log-probs and in the quickstart's accuracy."""
 
 import json
 import statistics
 from pathlib import Path
 
-from experiments import Experiment, percent
+from experiments import Experiment
 from quickstart import SEEDS
-from tables import Table
+from tables import Cell, Table, figure, percents
 
 DATASET = "gsm8k_test.jsonl"
 PROBLEMS = 50
@@ -38,11 +38,12 @@ def measure(experiment: Experiment) -> Table:
     exact = {size: logprobs(experiment, texts, size, "f32") for size in SIZES}
     rows = []
     for dtype in DTYPES:
-        row = [f"`{dtype}`"]
+        row: list[Cell] = [f"`{dtype}`"]
         for size in SIZES:
             pairs = zip(logprobs(experiment, texts, size, dtype), exact[size], strict=True)
-            row.append(f"{statistics.fmean(abs(quantized - reference) for quantized, reference in pairs):.2f}")
-        row.append(", ".join(percent(quickstart_accuracy(experiment, dtype, seed)) for seed in SEEDS))
+            error = statistics.fmean(abs(quantized - reference) for quantized, reference in pairs)
+            row.append(figure("{:.2f}", error))
+        row.append(percents(quickstart_accuracy(experiment, dtype, seed) for seed in SEEDS))
         rows.append(row)
     errors = [f"Log-prob error, {size}" for size in SIZES]
     return Table(["`model.dtype`", *errors, "Quickstart's accuracy by seed (%)"], rows)

@@ -1,66 +1,57 @@
-"""Selects the rows of the README's two tables from the measured results."""
+"""Selects the figures of the README's two tables from the measured results."""
 
-from tables import Result, Table
+from tables import Cell, Figure, Result, Table, figure
 
 # The table of each race, and a part of its row's label.
-RACES = {"gsm8k_race": "with a KL penalty", "trl_race": "GRPO", "trl_race_sft": "SFT"}
+RACES = {"gsm8k_race": "GRPO", "trl_race_sft": "SFT"}
 
 
-def leading_number(cell: str) -> float:
-    return float(cell.split()[0])
-
-
-def percent(cell: str) -> str:
-    return f"{leading_number(cell):.1f} %"
+def accuracy(table: Table, label: str, column: str) -> Figure:
+    return figure("{:.1f} %", table.value(label, column))
 
 
 def learning(results: dict[str, Result]) -> Table:
-    baselines = results["token_limit"].table
-    countdown = results["learning"].table.row("`countdown`")
-    plain_grpo = max(countdown["GRPO"], countdown["GRPO, lower rate"], key=leading_number)
-    asdiv = results["ablations"].table
-    sums = results["long_sums"].table.row("mean")
+    words = results["word_problems"].table
+    countdown = results["learning"].table
+    plain_grpo = max(countdown.value("`countdown`", column) for column in ("GRPO", "GRPO, lower rate"))
+    sums = results["long_sums"].table
 
-    rows = [
+    rows: list[list[Cell]] = [
         [
-            "[Countdown](docs/results.md#the-learning-benchmark), with exploration",
-            "135M",
-            percent(countdown["Before"]),
-            percent(countdown["Exploration"]),
-            f"Plain GRPO reaches {percent(plain_grpo)}",
+            "[Math word problems](docs/benchmarks.md#word-problems), 360M",
+            accuracy(words, "base model", "Mean (%)"),
+            accuracy(words, "correctness", "Mean (%)"),
+            f"Rewarding only the format gives {accuracy(words, 'format', 'Mean (%)')}",
         ],
         [
-            "[Math word problems](docs/paper.md#what-the-gain-is-made-of) (ASDiv)",
-            "360M",
-            percent(baselines.row("ASDiv")["Accuracy (%)"]),
-            percent(asdiv.row("correctness reward")["Mean"]),
-            f"Rewarding only the format gives {percent(asdiv.row('format reward')['Mean'])}",
+            "[Countdown](bench/results/training.md#the-learning-benchmark), 135M, with exploration",
+            accuracy(countdown, "`countdown`", "Before"),
+            accuracy(countdown, "`countdown`", "Exploration"),
+            f"Plain GRPO reaches {plain_grpo:.1f} %",
         ],
         [
-            "[Long sums](docs/results.md#long-sums-from-sft-to-grpo), after SFT",
-            "135M",
-            percent(sums["After SFT"]),
-            percent(sums["After GRPO"]),
-            f"Mostly a format: forcing step-by-step answers gives {percent(sums['After SFT, steps forced'])}",
-        ],
-        [
-            "[Addition](docs/results.md#the-quickstart) (the quickstart)",
-            "135M",
-            f"{percent(baselines.row('addition')['Accuracy (%)'])} untruncated",
-            percent(results["quickstart"].table.row("(default)")["After (%)"]),
-            "Largely a format: the model learns to stop after the sum",
+            "[Long sums](bench/results/training.md#long-sums-from-sft-to-grpo), 135M, after SFT",
+            accuracy(sums, "mean", "After SFT"),
+            accuracy(sums, "mean", "After GRPO"),
+            f"Mostly a format: forcing step-by-step answers gives {accuracy(sums, 'mean', 'After SFT, steps forced')}",
         ],
     ]
-    return Table(["Task", "Model", "Before GRPO", "After", "About the gain"], rows)
+    return Table(["Task", "Before GRPO", "After", "About the gain"], rows)
+
+
+def minutes(race: Figure) -> Figure:
+    """Returns the first part of a race's cell, with the precision that its own table has."""
+    return figure(race.format.partition(", ")[0], race.values[0])
 
 
 def speed(results: dict[str, Result]) -> Table:
-    rows = []
+    rows: list[list[Cell]] = []
     for name, label in RACES.items():
-        race = results[name].table.row(label)
-        minutes = [race[program].partition(",")[0] for program in ("Tina", "TRL")]
-        rows.append([race["Task"], *minutes, f"{race['Speedup']}x", results[name].provenance.machine()])
-    return Table(["Task", "Tina", "TRL", "Speedup", "Hardware"], rows)
+        table = results[name].table
+        task = f"{table.row(label)['Task']}, on {results[name].provenance.machine()}"
+        times = [minutes(table.figure(label, program)) for program in ("Tina", "TRL")]
+        rows.append([task, *times, figure("{:.1f}x", table.value(label, "Speedup"))])
+    return Table(["Task", "Tina", "TRL", "Speedup"], rows)
 
 
 SUMMARIES = {"learning": learning, "speed": speed}

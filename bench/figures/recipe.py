@@ -3,8 +3,8 @@
 import statistics
 from dataclasses import dataclass
 
-from experiments import Experiment, metric_of, percent
-from tables import Table
+from experiments import Experiment, metric_of
+from tables import Cell, Figure, Table, count, figure
 
 SEEDS = [1, 2, 3]
 RECIPE: dict[str, object] = {"sft.ramp_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}
@@ -33,8 +33,8 @@ COMPARISONS = [
 DATASETS = tuple(file for one in COMPARISONS for file in (one.file, one.tools) if file)
 
 
-def scores(experiment: Experiment, comparison: Comparison, settings: dict[str, object], batch_size: int) -> str:
-    """Trains with each seed on the comparison's number of examples, and formats the final held-out scores."""
+def scores(experiment: Experiment, comparison: Comparison, settings: dict[str, object], batch_size: int) -> Figure:
+    """Trains with each seed on the comparison's number of examples, and returns the final held-out scores."""
     stem = comparison.file.partition(".")[0]
     steps = comparison.examples // batch_size
     settings = settings | {"run.steps": steps, "sft.steps": steps, "algorithm.prompts_per_step": batch_size}
@@ -45,17 +45,17 @@ def scores(experiment: Experiment, comparison: Comparison, settings: dict[str, o
         name = f"{stem}-rank-{settings['lora.rank']}-{seed}"
         report = experiment.train(str(experiment.folder / f"{stem}.toml"), name, settings | {"run.seed": seed})
         values.append(metric_of(report["evals"][-1], comparison.metric))
-    return f"{percent(statistics.fmean(values))} ({percent(min(values))} to {percent(max(values))})"
+    return figure("{:.1f} ({:.1f} to {:.1f})", 100 * statistics.fmean(values), 100 * min(values), 100 * max(values))
 
 
-def row(experiment: Experiment, comparison: Comparison) -> list[str]:
+def row(experiment: Experiment, comparison: Comparison) -> list[Cell]:
     config = f"{comparison.file.partition('.')[0]}.toml"
     experiment.init(experiment.data / comparison.file, config, comparison.tools)
     default_batch_size, recipe_batch_size = comparison.batch_sizes
     return [
         comparison.name,
-        str(comparison.examples),
-        f"{default_batch_size}, {recipe_batch_size}",
+        count(comparison.examples),
+        figure("{}, {}", default_batch_size, recipe_batch_size),
         f"`{comparison.metric}`",
         scores(experiment, comparison, KEY_DEFAULTS, default_batch_size),
         scores(experiment, comparison, RECIPE, recipe_batch_size),

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Renders the tables and charts of the docs and the README from bench/results. It measures nothing.
+"""Renders the tables and charts of the README, docs/benchmarks.md and bench/results. It measures nothing.
 
-A result's table goes between `<!-- measured: NAME -->` and `<!-- end -->`. The README's summaries begin with
-`<!-- generated: NAME -->`.
+A result's table goes between `<!-- measured: NAME -->` and `<!-- end -->`. The README's summaries and the
+sentence on the origin of the benchmarks begin with `<!-- generated: NAME -->`.
 """
 
 import argparse
@@ -13,16 +13,38 @@ from pathlib import Path
 from curve import svg
 from experiments import ROOT
 from readme_tables import SUMMARIES
-from tables import RESULTS, Result, load_all
+from tables import RESULTS, Provenance, Result, load_all
 
+BENCHMARKS = "docs/benchmarks.md"
 # A block can't contain a comment, so a missing end mark doesn't swallow the text up to the next block's.
 BLOCK = re.compile(r"<!-- (?P<mark>(?:measured|generated): \w+) -->(?:(?!<!--).)*(?P<end><!-- end -->)?", re.DOTALL)
 
 
-def measured_block(name: str, result: Result) -> str:
-    origin = result.provenance
-    caption = f"[`{name}`](../{RESULTS}/{name}.json): {origin.machine()}, {origin.build()}."
-    return "\n\n".join([result.table.markdown(), *result.table.notes, caption])
+def page_tables(root: Path) -> list[str]:
+    """Returns the names of the tables that the benchmarks page shows."""
+    return re.findall(r"<!-- measured: (\w+) -->", (root / BENCHMARKS).read_text("utf-8"))
+
+
+def page_origins(root: Path) -> dict[str, Provenance]:
+    results = load_all(root)
+    return {name: results[name].provenance for name in page_tables(root) if name in results}
+
+
+def has_one_origin(origins: dict[str, Provenance]) -> bool:
+    """Whether all tables are from one known build, on one machine."""
+    return len(set(map(str, origins.values()))) == 1 and all(origin.is_exact() for origin in origins.values())
+
+
+def origin_sentence(origins: dict[str, Provenance]) -> str:
+    if has_one_origin(origins):
+        return f"All tables were measured on {next(iter(origins.values()))}."
+    return "The tables come from different builds or machines, so compare figures only within a table."
+
+
+def measured_block(name: str, result: Result, folder: Path) -> str:
+    """Returns the table with its notes and its caption. `folder` leads from the page to the results."""
+    caption = f"[`{name}`]({(folder / f'{name}.json').as_posix()}): {result.provenance}."
+    return "\n\n".join([result.table.markdown(), *map(str, result.table.notes), caption])
 
 
 def fill_page(page: Path, blocks: dict[str, str]) -> str:
@@ -41,10 +63,15 @@ def fill_page(page: Path, blocks: dict[str, str]) -> str:
 def outdated_files(root: Path) -> dict[Path, str]:
     """Returns the new text of each page and chart that differs from its rendering."""
     results = load_all(root)
-    blocks = {f"measured: {name}": measured_block(name, result) for name, result in results.items()}
+    origins = page_origins(root)
+    blocks = {"generated: origin": origin_sentence(origins)}
+    for name, result in results.items():
+        folder = Path("..", RESULTS) if name in origins else Path()
+        blocks[f"measured: {name}"] = measured_block(name, result, folder)
     blocks |= {f"generated: {name}": summarize(results).markdown() for name, summarize in SUMMARIES.items()}
 
-    files = {page: fill_page(page, blocks) for page in [root / "README.md", *sorted(root.glob("docs/*.md"))]}
+    pages = [root / "README.md", root / BENCHMARKS, *sorted((root / RESULTS).glob("*.md"))]
+    files = {page: fill_page(page, blocks) for page in pages}
     if blocks:
         raise ValueError(f"no page has a block for {', '.join(blocks)}; add its marks, or delete the result")
     for result in results.values():
@@ -58,15 +85,28 @@ def update(root: Path) -> None:
         path.write_text(text, "utf-8")
 
 
+def check_one_commit(root: Path) -> None:
+    origins = page_origins(root)
+    if not has_one_origin(origins):
+        lines = "".join(f"  {name}: {origin}\n" for name, origin in origins.items())
+        sys.exit(f"{BENCHMARKS} isn't from one clean build and machine:\n{lines}Run bench/figures/measure.py --page")
+    print(origin_sentence(origins))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--check", action="store_true", help="write nothing, and fail if a file would change")
+    parser.add_argument("--one-commit", action="store_true", help=f"also fail unless {BENCHMARKS} is from one build")
+    options = parser.parse_args()
+
     try:
-        if not parser.parse_args().check:
+        if not options.check:
             update(ROOT)
         elif outdated := outdated_files(ROOT):
             names = ", ".join(str(path.relative_to(ROOT)) for path in outdated)
             sys.exit(f"these files differ from {RESULTS}: {names}. Run bench/figures/render.py")
+        if options.one_commit:
+            check_one_commit(ROOT)
     except ValueError as error:
         sys.exit(str(error))
 

@@ -1,4 +1,4 @@
-"""Measures clusters of unequal workers, for docs/performance.md."""
+"""Measures clusters of unequal workers."""
 
 import hashlib
 import json
@@ -11,15 +11,15 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from experiments import ROOT, Experiment, set_options
-from tables import Table
+from tables import Cell, Table, figure
 
-# The number of rounds, by the completions per step.
-ROUNDS = {"256": 7, "64": 3}
+ROUNDS = 3
+STEPS = 4
 FREEZE_STEP = 2
 # A slow worker is suspended for a part of each such period, which is shorter than a forward pass.
 PERIOD_SECONDS = 0.02
@@ -34,7 +34,6 @@ class Cluster:
 
     # Worker n runs on core n at this fraction of its speed.
     speeds: list[float]
-    settings: dict[str, object] = field(default_factory=dict)
     freezes: bool = False
 
 
@@ -92,7 +91,7 @@ def run(experiment: Experiment, name: str, cluster: Cluster) -> dict[str, Any]:
     """Trains the quickstart on a cluster, unless it has been, and returns the run's report."""
     if (experiment.folder / "runs" / name).exists() and experiment.report(name)["state"] == "finished":
         return experiment.report(name)
-    options = set_options({"run.name": name, "cluster.listen": "127.0.0.1:0", **NO_EVALUATION, **cluster.settings})
+    options = set_options({"run.name": name, "cluster.listen": "127.0.0.1:0", "run.steps": STEPS, **NO_EVALUATION})
     config = str(ROOT / "deploy/quickstart.toml")
     place = ["--run", f"runs/{name}"]
     with ExitStack() as stack:
@@ -125,18 +124,18 @@ def adapter_digest(experiment: Experiment, name: str) -> str:
     return hashlib.sha256((Path(experiment.adapter(name)) / "adapter_model.safetensors").read_bytes()).hexdigest()
 
 
-def compare(experiment: Experiment, label: str, clusters: dict[str, Cluster]) -> list[list[str]]:
+def compare(experiment: Experiment, clusters: dict[str, Cluster]) -> list[list[Cell]]:
     """Returns a row for each cluster, which compares it with the first."""
     seconds: dict[str, list[list[float]]] = {title: [] for title in clusters}
     digests: dict[str, set[str]] = {title: set() for title in clusters}
     # Each round runs every cluster once, so that a change in the machine's load affects all alike.
-    for round_number in range(ROUNDS[label]):
+    for round_number in range(ROUNDS):
         for number, (title, cluster) in enumerate(clusters.items()):
-            name = f"{label}-{number}-{round_number}"
+            name = f"cluster-{number}-{round_number}"
             seconds[title].append(outside_training(run(experiment, name, cluster)))
             digests[title].add(adapter_digest(experiment, name))
     first = next(iter(clusters))
-    rows = []
+    rows: list[list[Cell]] = []
     for title, rounds in seconds.items():
         pairs = list(zip(rounds, seconds[first], strict=True))
         ratios = [sum(own) / sum(alone) for own, alone in pairs]
@@ -144,10 +143,9 @@ def compare(experiment: Experiment, label: str, clusters: dict[str, Cluster]) ->
         rows.append(
             [
                 title,
-                label,
-                f"{statistics.median(map(sum, rounds)):.1f}",
-                f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
-                f"{max(0.0, statistics.median(delays)):.1f}",
+                figure("{:.1f}", statistics.median(map(sum, rounds))),
+                figure("{:.2f} ({:.2f} to {:.2f})", statistics.median(ratios), min(ratios), max(ratios)),
+                figure("{:.1f}", max(0.0, statistics.median(delays))),
                 "yes" if len(digests[title] | digests[first]) == 1 else "no",
             ]
         )
@@ -155,20 +153,11 @@ def compare(experiment: Experiment, label: str, clusters: dict[str, Cluster]) ->
 
 
 def measure_workers(experiment: Experiment) -> Table:
-    speeds: dict[str, list[float]] = {
-        "One worker": [1],
-        "Two equal workers": [1, 1],
-        "The second is half as fast": [1, 0.5],
-        "The second is a tenth as fast": [1, 0.1],
+    clusters = {
+        "One worker": Cluster([1]),
+        "Two equal workers": Cluster([1, 1]),
+        "The second is a tenth as fast": Cluster([1, 0.1]),
+        f"The second freezes in step {FREEZE_STEP}": Cluster([1, 1], freezes=True),
     }
-    large: dict[str, object] = {"algorithm.prompts_per_step": 32, "run.steps": 2}
-    small: dict[str, object] = {"run.steps": 4}
-    others = {
-        f"The second freezes in step {FREEZE_STEP}": Cluster([1, 1], small, freezes=True),
-        "Control: the half-speed worker alone": Cluster([0.5], small),
-    }
-    rows = compare(experiment, "256", {title: Cluster(of_workers, large) for title, of_workers in speeds.items()})
-    clusters = {title: Cluster(of_workers, small) for title, of_workers in speeds.items()}
-    rows += compare(experiment, "64", clusters | others)
-    head = ["Cluster", "Completions per step", "Outside training (s)", "Ratio", "Longest delay (s)", "Same adapter"]
-    return Table(head, rows)
+    head = ["Cluster", "Outside training (s)", "Ratio", "Longest delay (s)", "Same adapter"]
+    return Table(head, compare(experiment, clusters))

@@ -1,12 +1,12 @@
-"""Trains with `tina init` and `tina up` on public datasets, for docs/results.md."""
+"""Trains with `tina init` and `tina up` on public datasets."""
 
 import json
 import statistics
 from dataclasses import dataclass
 from pathlib import Path
 
-from experiments import Experiment, percent, set_options
-from tables import Table
+from experiments import Experiment, set_options
+from tables import Cell, Table, count, figure, percent, percents
 
 
 @dataclass
@@ -74,7 +74,7 @@ def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int) ->
     return float(record.read_text())
 
 
-def row(experiment: Experiment, task: Task) -> list[str]:
+def row(experiment: Experiment, task: Task) -> list[Cell]:
     train, tests = split(experiment, task)
     minutes, reports, suites = [], [], []
     for seed, test in zip(task.seeds, tests, strict=True):
@@ -86,12 +86,12 @@ def row(experiment: Experiment, task: Task) -> list[str]:
     accuracies = [suite["pass_at_1"]["value"] for suite in suites]
     return [
         task.description,
-        f"{statistics.fmean(report['done'] for report in reports):.0f}",
-        f"{statistics.fmean(minutes):.1f}",
+        count(statistics.fmean(report["done"] for report in reports)),
+        figure("{:.1f}", statistics.fmean(minutes)),
         percent(statistics.fmean(report["evals"][0]["accuracy"] for report in reports)),
         percent(statistics.fmean(accuracies)),
-        ", ".join(map(percent, accuracies)),
-        f"{sum(suite['problems'] for suite in suites):,}",
+        percents(accuracies),
+        count(sum(suite["problems"] for suite in suites)),
     ]
 
 

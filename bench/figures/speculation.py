@@ -1,10 +1,10 @@
-"""Measures speculative decoding on word problems, for docs/performance.md."""
+"""Measures speculative decoding on word problems."""
 
 import json
 from typing import Any
 
 from experiments import Experiment, set_options
-from tables import Table
+from tables import Cell, Table, count, figure
 
 DATASET = "gsm8k_test.jsonl"
 TEMPERATURE = 0.7
@@ -32,12 +32,14 @@ def decode_with_tina(experiment: Experiment, sequences: int) -> dict[str, Any]:
 
 
 def measure(experiment: Experiment) -> Table:
-    rows = []
+    rows: list[list[Cell]] = []
     for sequences in PROMPT_COUNTS:
         result = decode_with_tina(experiment, sequences)
         plain, drafting = result["without_drafts"], result["with_drafts"]
         drafted = result["draft_tokens"]
-        accepted = f"{100 * result['accepted_tokens'] / drafted:.0f} % of {drafted:,}" if drafted else "none drafted"
-        rows.append([str(sequences), f"{plain:.0f}", f"{drafting:.0f}", f"{drafting / plain:.2f}", accepted])
+        accepted: Cell = "none drafted"
+        if drafted:
+            accepted = figure("{:.0f} % of {:,}", 100 * result["accepted_tokens"] / drafted, drafted)
+        rows.append([str(sequences), count(plain), count(drafting), figure("{:.2f}", drafting / plain), accepted])
     head = ["Batch size", "Without drafts (tokens/s)", "With drafts (tokens/s)", "Speedup", "Draft tokens accepted"]
     return Table(head, rows)

@@ -1,48 +1,113 @@
-"""Stores each measured table in a JSON file of bench/results, with the build and the machine that it came from."""
+"""Stores each measured table in a JSON file of bench/results, with the build and the machine that it came from.
+
+Measurements are stored as numbers. They are rounded and get their units only when a page is rendered.
+"""
 
 import json
 import os
 import platform
 import re
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from curve import Chart, Series
 
 RESULTS = "bench/results"
+STARTS_WITH_NUMBER = re.compile(r"[-+$]?\d")
+
+
+@dataclass
+class Figure:
+    """One or more measurements, and the `str.format` template that shows them."""
+
+    values: list[float]
+    format: str
+
+    def __post_init__(self) -> None:
+        numbers = [value for value in self.values if isinstance(value, int | float)]
+        if not len(self.values) == len(numbers) == self.format.count("{"):
+            raise ValueError(f"{self.format!r} needs one number for each field, but got {self.values}")
+
+    def __str__(self) -> str:
+        return self.format.format(*self.values)
+
+
+# Plain text is for labels.
+Cell = str | Figure
+
+
+def figure(template: str, *values: float) -> Figure:
+    # Nine digits keep the measurement, and drop the noise of floating-point arithmetic.
+    return Figure([float(f"{value:.9g}") if isinstance(value, float) else value for value in values], template)
+
+
+def joined(parts: Iterable[Figure], separator: str = ", ") -> Figure:
+    figures = list(parts)
+    values = [value for part in figures for value in part.values]
+    return Figure(values, separator.join(part.format for part in figures))
+
+
+def count(value: float) -> Figure:
+    return figure("{:,.0f}", value)
+
+
+def percent(share: float) -> Figure:
+    return figure("{:.1f}", 100 * share)
+
+
+def percents(shares: Iterable[float]) -> Figure:
+    return joined(map(percent, shares))
+
+
+def gain(points: float, low: float, high: float) -> Figure:
+    """Returns a difference in points with its interval."""
+    return figure("{:+.1f} ({:+.1f} to {:+.1f})", points, low, high)
 
 
 @dataclass
 class Table:
     columns: list[str]
-    # A cell is text, with the unit and the precision that the figure is reported in.
-    rows: list[list[str]]
+    rows: Sequence[Sequence[Cell]]
     # These sentences hold only for this measurement, so the next one replaces them.
-    notes: list[str] = field(default_factory=list)
+    notes: list[Cell] = field(default_factory=list)
     charts: list[Chart] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         for row in self.rows:
             if len(row) != len(self.columns):
                 raise ValueError(f"the row {row} doesn't fit the columns {self.columns}")
+            for cell in row[1:]:
+                if isinstance(cell, str) and STARTS_WITH_NUMBER.match(cell):
+                    raise ValueError(f"the cell {cell!r} is a number in text; make it with tables.figure")
 
-    def row(self, label: str) -> dict[str, str]:
+    def row(self, label: str) -> dict[str, Cell]:
         """Returns the only row whose first cell contains `label`, by column."""
-        found = [row for row in self.rows if label in row[0]]
+        found = [row for row in self.rows if label in str(row[0])]
         if len(found) != 1:
             raise ValueError(f"{len(found)} of the rows {[row[0] for row in self.rows]} match {label!r}, but one must")
         return dict(zip(self.columns, found[0], strict=True))
 
+    def figure(self, label: str, column: str) -> Figure:
+        cell = self.row(label).get(column)
+        if isinstance(cell, Figure):
+            return cell
+        raise ValueError(f"the row {label!r} has no measurement in the column {column!r}")
+
+    def value(self, label: str, column: str) -> float:
+        """Returns the first measurement of a cell."""
+        return self.figure(label, column).values[0]
+
     def markdown(self) -> str:
-        """Formats the table. Columns in which most cells begin with a number are aligned to the right."""
+        """Formats the table. Columns in which most cells are figures are aligned to the right."""
         alignments = ["---"]
         for column in range(1, len(self.columns)):
             cells = [row[column] for row in self.rows if row[column]]
-            numeric = [cell for cell in cells if re.match(r"[-+$]?\d", cell)]
-            alignments.append("--:" if 2 * len(numeric) > len(cells) else "---")
+            figures = [cell for cell in cells if isinstance(cell, Figure)]
+            alignments.append("--:" if 2 * len(figures) > len(cells) else "---")
 
-        lines = [f"| {' | '.join(cells)} |" for cells in [self.columns, *self.rows]]
+        lines = [f"| {' | '.join(map(str, cells))} |" for cells in [self.columns, *self.rows]]
         lines.insert(1, f"|{'|'.join(alignments)}|")
         return "\n".join(lines)
 
@@ -72,6 +137,13 @@ class Provenance:
         verb = "built from" if self.commit_is == "the one that was built" else "recorded in"
         return f"{profile}, {verb} commit {self.commit}"
 
+    def is_exact(self) -> bool:
+        """Whether checking out the commit gives the code that was measured."""
+        return self.commit_is == "the one that was built" and not self.commit.endswith("-dirty")
+
+    def __str__(self) -> str:
+        return f"{self.machine()}, {self.build()}"
+
 
 @dataclass
 class Result:
@@ -80,11 +152,19 @@ class Result:
 
 
 def store(root: Path, name: str, result: Result) -> None:
-    text = json.dumps(asdict(result.provenance) | asdict(result.table), indent=2, ensure_ascii=False)
-    # Each list of plain values goes on one line, so that a diff shows whole rows.
-    flat_list = r'\[\n(?: *["\d-].*\n)+ *\]'
-    text = re.sub(flat_list, lambda found: json.dumps(json.loads(found[0]), ensure_ascii=False), text)
-    (root / RESULTS / f"{name}.json").write_text(text + "\n", "utf-8")
+    fields = []
+    for key, value in (asdict(result.provenance) | asdict(result.table)).items():
+        text = json.dumps(value, ensure_ascii=False)
+        # Each item gets a line, so that a diff shows whole rows.
+        if value and key in ("rows", "notes", "charts"):
+            items = ",\n".join(f"    {json.dumps(item, ensure_ascii=False)}" for item in value)
+            text = f"[\n{items}\n  ]"
+        fields.append(f'  "{key}": {text}')
+    (root / RESULTS / f"{name}.json").write_text("{\n" + ",\n".join(fields) + "\n}\n", "utf-8")
+
+
+def read_cells(cells: list[Any]) -> list[Cell]:
+    return [cell if isinstance(cell, str) else Figure(**cell) for cell in cells]
 
 
 def load(path: Path) -> Result:
@@ -94,7 +174,8 @@ def load(path: Path) -> Result:
         for chart in fields.pop("charts"):
             series = [Series(**line) for line in chart.pop("series")]
             charts.append(Chart(series=series, **chart))
-        table = Table(fields.pop("columns"), fields.pop("rows"), fields.pop("notes"), charts)
+        rows = [read_cells(row) for row in fields.pop("rows")]
+        table = Table(fields.pop("columns"), rows, read_cells(fields.pop("notes")), charts)
         return Result(Provenance(**fields), table)
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{path} is invalid ({error!r}); restore it, or measure it again") from error

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 
 import baselines
-from experiments import Experiment, metric_of, percent
+from experiments import Experiment, metric_of
 from sft_runs import Task, train_minutes
-from tables import Table
+from tables import Cell, Table, count, figure, percent
 
 SEED = 1
 
@@ -28,7 +28,7 @@ DATASETS = ("emotions_dev.jsonl", *(f"{run.name}_{split}.jsonl" for run in RUNS 
 HEAD = ["Task and dataset", "Steps", "Minutes", "Test examples", "Metric", "Before", "After", "Simple baseline"]
 
 
-def rows(experiment: Experiment, dataset: Dataset) -> list[list[str]]:
+def rows(experiment: Experiment, dataset: Dataset) -> list[list[Cell]]:
     task = Task(dataset.name, dataset.description, f"{dataset.name}_train.jsonl", [SEED])
     minutes = train_minutes(experiment, task, experiment.data / task.train, SEED)
     run = f"{dataset.name}-{SEED}"
@@ -36,8 +36,13 @@ def rows(experiment: Experiment, dataset: Dataset) -> list[list[str]]:
     options = ["--suite", str(experiment.data / f"{dataset.name}_test.jsonl")]
     suite = experiment.evaluate(run, ["latest"], options)["adapters"][0]["suites"][0]
     baseline = baselines.scores(experiment, dataset.name)
-    run_cells = [dataset.description, str(report["done"]), f"{minutes:.1f}", f"{suite['problems']:,}"]
-    result = []
+    run_cells: list[Cell] = [
+        dataset.description,
+        count(report["done"]),
+        figure("{:.1f}", minutes),
+        count(suite["problems"]),
+    ]
+    result: list[list[Cell]] = []
     for metric in dataset.metrics:
         before, after = percent(metric_of(report["evals"][0], metric)), percent(metric_of(suite, metric))
         result.append([*run_cells, f"`{metric}`", before, after, percent(baseline[metric])])

@@ -28,7 +28,7 @@ def test_each_gain_is_paired_with_the_policy_that_its_column_names():
         Evaluation([1, 1, 0, 0], [20] * 4),
     ]
     # The differences 0, 0, 100 and 100 have a standard error of 28.87, and so a margin of 56.6.
-    assert accuracy_rows(policies, evaluations) == [
+    assert [list(map(str, row)) for row in accuracy_rows(policies, evaluations)] == [
         ["base, boxed prompt", "0.0", "", "", "203", "25.0"],
         ["after SFT", "100.0", "+100.0 (+100.0 to +100.0)", "", "30", "0.0"],
         ["after GRPO", "50.0", "+50.0 (-6.6 to +106.6)", "-50.0 (-106.6 to +6.6)", "20", "0.0"],

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 
 from experiments import Experiment
-from tables import Table
+from tables import Cell, Figure, Table, count, figure, joined
 
 RUNS = "2"
 # Q8_0 is usually faster for a single sequence, and F16 can be for batches.
@@ -24,15 +24,16 @@ RESULT = re.compile(r" +(?P<name>\S+) +(?P<value>[\d.]+)  x \S+ +(?P<memory>\d+)
 @dataclass
 class Result:
     value: float
-    mebibytes: str
-    share_of_peak: str | None
+    mebibytes: int
+    percent_of_peak: int | None
 
-    def amount(self, unit: str) -> str:
-        return f"{self.value:,.{1 if unit == 's' else 0}f} {unit}"
+    def amount(self, unit: str) -> Figure:
+        return figure("{:,.1f} s" if unit == "s" else "{:,.0f} " + unit, self.value)
 
-    def text(self, unit: str) -> str:
-        share = f" ({self.share_of_peak} %)" if self.share_of_peak else ""
-        return self.amount(unit) + share
+    def cell(self, unit: str) -> Figure:
+        if self.percent_of_peak is None:
+            return self.amount(unit)
+        return joined([self.amount(unit), figure("({} %)", self.percent_of_peak)], " ")
 
 
 def results(output: str) -> dict[tuple[str, str], Result]:
@@ -42,13 +43,15 @@ def results(output: str) -> dict[tuple[str, str], Result]:
         if not line.startswith(" "):
             title = line
         elif match := RESULT.match(line):
-            found[title, match["name"]] = Result(float(match["value"]), match["memory"], match["share"])
+            share = int(match["share"]) if match["share"] else None
+            found[title, match["name"]] = Result(float(match["value"]), int(match["memory"]), share)
     return found
 
 
-def peaks_sentence(output: str) -> str:
-    peaks = ", ".join(f"{rate} in `{name}`" for name, rate in re.findall(r"^  (\S+) +(\d+)$", output, re.MULTILINE))
-    return f"The processor's peak, in billion multiply-adds per second, is {peaks}."
+def peaks_sentence(output: str) -> Figure:
+    rates = re.findall(r"^  (\S+) +(\d+)$", output, re.MULTILINE)
+    peaks = joined(figure(f"{{}} in `{name}`", int(rate)) for name, rate in rates)
+    return figure(f"The processor's peak, in billion multiply-adds per second, is {peaks.format}.", *peaks.values)
 
 
 def llama_options(experiment: Experiment, settings: dict[str, object]) -> list[str]:
@@ -72,7 +75,7 @@ def fastest(peers: dict[str, Result], unit: str) -> str:
     return min(peers, key=lambda name: peers[name].value)
 
 
-def peer_cells(ours: Result, peers: dict[str, Result], unit: str) -> list[str]:
+def peer_cells(ours: Result, peers: dict[str, Result], unit: str) -> list[Cell]:
     """Returns the cells for a peer's best result, with its setting, and for Tina's speedup over it."""
     if not peers:
         return ["", ""]
@@ -80,18 +83,20 @@ def peer_cells(ours: Result, peers: dict[str, Result], unit: str) -> list[str]:
     best = peers[name]
     speedup = ours.value / best.value if unit == "tokens/s" else best.value / ours.value
     setting = re.sub(r"/fa-(\w+)", r", `-fa \1`", name.removeprefix("torch/"))
-    return [f"{best.amount(unit)} ({setting})", f"{speedup:.2f}"]
+    return [figure(f"{best.amount(unit).format} ({setting})", best.value), figure("{:.2f}", speedup)]
 
 
 def measure(experiment: Experiment) -> Table:
     output = experiment.bench("cpu", "--runs", RUNS, *llama_options(experiment, {}))
     w8a8 = results(experiment.bench("cpu", "--runs", RUNS, "--set", "model.dtype=w8a8"))
-    rows = []
+    rows: list[list[Cell]] = []
     for title, description, unit in WORKLOADS:
         peers = results_of(output, title)
         ours = peers.pop("tina")
-        memory = f"{ours.mebibytes}, {peers[fastest(peers, unit)].mebibytes}" if peers else ours.mebibytes
-        rows.append([description, ours.text(unit), w8a8[title, "tina"].text(unit), *peer_cells(ours, peers, unit), memory])
+        programs = [ours, peers[fastest(peers, unit)]] if peers else [ours]
+        memory = joined(figure("{}", program.mebibytes) for program in programs)
+        quantized = w8a8[title, "tina"]
+        rows.append([description, ours.cell(unit), quantized.cell(unit), *peer_cells(ours, peers, unit), memory])
     head = ["Workload", "Tina", "Tina, `w8a8`", "llama.cpp", "Tina / llama.cpp", "MiB (Tina, llama.cpp)"]
     return Table(head, rows, [peaks_sentence(output)])
 
@@ -101,4 +106,4 @@ def measure_coordinator(experiment: Experiment) -> Table:
     match = re.search(r"(\d+) workers: (\d+) completions/s, (\d+) us .* (\d+) MiB", output)
     assert match, output
     head = ["Workers", "Completions per second", "CPU microseconds per completion", "Peak MiB"]
-    return Table(head, [[f"{int(number):,}" for number in match.groups()]])
+    return Table(head, [[count(int(number)) for number in match.groups()]])

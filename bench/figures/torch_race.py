@@ -1,4 +1,4 @@
-"""Races the PyTorch backend against TRL on the quickstart, for docs/performance.md."""
+"""Races the PyTorch backend against TRL on the quickstart."""
 
 from experiments import ROOT, Experiment
 from tables import Table
@@ -13,6 +13,5 @@ ON_TORCH: dict[str, object] = {
 
 def measure(experiment: Experiment) -> Table:
     results = race(experiment, "quickstart", str(ROOT / "deploy/quickstart.toml"), ON_TORCH, {})
-    return Table(
-        ["Task", "Tina on `torch:cpu`", "TRL", "Speedup"], [row("GRPO on addition, 6 steps of 8 x 8", *results)]
-    )
+    rows = [row("GRPO on addition, 6 steps of 8 x 8", *results)]
+    return Table(["Task", "Tina on `torch:cpu`", "TRL", "Speedup"], rows)

@@ -1,4 +1,4 @@
-"""Races Tina against TRL with bench/race/race.py, for docs/performance.md."""
+"""Races Tina against TRL with bench/race/race.py."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from experiments import ROOT, Experiment, set_options
 from gradient_filter import DATASET, SHORT_RUN
-from tables import Table
+from tables import Cell, Figure, Table, figure
 
 GRPO_SEEDS = (1, 2, 3)
 # At its own learning rate, the quickstart is solved within a few steps, and Tina then skips most groups.
@@ -22,7 +22,7 @@ INTENTS = SHORT_RUN | {
     "eval.patience": 0,
 }
 FILTERED_INTENTS = INTENTS | {"sft.gradient_filter": 0.002}
-# Batches of similar length need less padding. docs/performance.md names the other options that were tried.
+# Batches of similar length need less padding. docs/benchmarks.md names the other options that were tried.
 GROUP_BY_LENGTH = {"train_sampling_strategy": "group_by_length"}
 HEAD = ["Task", "Tina", "TRL", "Speedup"]
 
@@ -32,8 +32,8 @@ class Result:
     minutes: float
     accuracy: float
 
-    def __str__(self) -> str:
-        return f"{self.minutes:.2f} min, {100 * self.accuracy:.0f} %"
+    def cell(self) -> Figure:
+        return figure("{:.2f} min, {:.0f} %", self.minutes, 100 * self.accuracy)
 
 
 def race_output(experiment: Experiment, name: str, config: str, settings: dict[str, object], options: list[str]) -> str:
@@ -45,6 +45,15 @@ def race_output(experiment: Experiment, name: str, config: str, settings: dict[s
         command += ["--preload", "libtcmalloc_minimal.so.4"]
         record.write_bytes(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
     return record.read_text()
+
+
+def arithmetic_note(experiment: Experiment) -> str:
+    """Names the arithmetic of the finished races. Each program chooses it for the processor."""
+    outputs = "".join(record.read_text() for record in experiment.folder.glob("*.txt"))
+    dtypes = sorted(set(re.findall(r"^TRL computes in (\w+)$", outputs, re.MULTILINE)))
+    doctor = subprocess.run([experiment.tina, "doctor"], check=False, stdout=subprocess.PIPE, text=True)
+    [kernels] = re.findall(r"kernels: ([\w-]+)", doctor.stdout)
+    return f"TRL computes in {' or '.join(dtypes)}, and Tina with its `{kernels}` kernels."
 
 
 def race(
@@ -66,8 +75,8 @@ def mean_of(results: tuple[Result, ...]) -> Result:
     return Result(minutes, statistics.fmean(result.accuracy for result in results))
 
 
-def row(description: str, tina: Result, trl: Result) -> list[str]:
-    return [description, str(tina), str(trl), f"{trl.minutes / tina.minutes:.1f}"]
+def row(description: str, tina: Result, trl: Result) -> list[Cell]:
+    return [description, tina.cell(), trl.cell(), figure("{:.1f}", trl.minutes / tina.minutes)]
 
 
 def measure(experiment: Experiment) -> Table:
@@ -75,7 +84,8 @@ def measure(experiment: Experiment) -> Table:
     results = {seed: race(experiment, f"addition-{seed}", config, ADDITION, {}, seed) for seed in GRPO_SEEDS}
     rows = [row(f"seed {seed}", *pair) for seed, pair in results.items()]
     means = [mean_of(program) for program in zip(*results.values(), strict=True)]
-    return Table(HEAD, [row("GRPO on addition, 135M, 20 steps of 4 x 8, three seeds", *means), *rows])
+    mean_row = row("GRPO on addition, 135M, 20 steps of 4 x 8, three seeds", *means)
+    return Table(HEAD, [mean_row, *rows], [arithmetic_note(experiment)])
 
 
 def measure_sft(experiment: Experiment) -> Table:
@@ -87,4 +97,4 @@ def measure_sft(experiment: Experiment) -> Table:
         row("SFT on CLINC150, 135M, 30 steps of 16, one seed", *same),
         row("the same, with a faster option in each program", *faster),
     ]
-    return Table(HEAD, rows)
+    return Table(HEAD, rows, [arithmetic_note(experiment)])

@@ -1,10 +1,10 @@
-"""Tests the answer verifier on the reference answers of public math datasets, for docs/ablations.md."""
+"""Tests the answer verifier on the reference answers of public math datasets."""
 
 import re
 from collections import defaultdict
 
 from experiments import Experiment, output_of_check
-from tables import Table
+from tables import Cell, Table, count, figure
 
 FOLDER = "math"
 # The test's name for each way of writing an answer, and the name in the docs.
@@ -17,10 +17,10 @@ def measure(experiment: Experiment) -> Table:
     files: dict[str, list[tuple[float, int]]] = defaultdict(list)
     for variant, accuracy, cases in re.findall(r"^  (\w+): ([\d.]+) % of (\d+)$", output, re.MULTILINE):
         files[VARIANTS[variant]].append((float(accuracy), int(cases)))
-    rows = []
+    rows: list[list[Cell]] = []
     for variant, results in files.items():
         total = sum(cases for _, cases in results)
         mean = sum(accuracy * cases for accuracy, cases in results) / total
         worst = min(accuracy for accuracy, _ in results)
-        rows.append([variant, f"{total:,}", f"{mean:.2f}", f"{worst:.2f}"])
+        rows.append([variant, count(total), figure("{:.2f}", mean), figure("{:.2f}", worst)])
     return Table([f"Answers of {len(files['repeated'])} files", "Cases", "Accuracy (%)", "In the worst file (%)"], rows)

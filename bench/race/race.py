@@ -74,6 +74,7 @@ def with_trl(run: Path, adapter: Path) -> Curve:
     command += ["--goal", str(args.goal)] if args.goal else []
     environment = os.environ | ({"LD_PRELOAD": args.preload} if args.preload else {})
     done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env=environment)
+    print(*(line for line in done.stdout.splitlines() if line.startswith("TRL computes in")))
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith('{"step"')]
     return [(line["minutes"], line["accuracy"]) for line in lines]
 

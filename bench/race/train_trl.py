@@ -13,7 +13,6 @@ import json
 import os
 import sqlite3
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -141,7 +140,7 @@ source, _, revision = config["model"]["source"].removeprefix("hf:").partition("@
 revision = revision or "main"
 tokenizer = AutoTokenizer.from_pretrained(source, revision=revision, padding_side="left")
 fastest = min((torch.float32, torch.bfloat16), key=seconds_of_a_pass)
-print(f"TRL computes in {fastest}", file=sys.stderr)
+print(f"TRL computes in {'bf16' if fastest == torch.bfloat16 else 'f32'}", flush=True)
 model = AutoModelForCausalLM.from_pretrained(source, revision=revision, dtype=fastest)
 model = PeftModel.from_pretrained(model, args.adapter, is_trainable=True)
 evaluation = Evaluation()
