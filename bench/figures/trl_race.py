@@ -1,6 +1,7 @@
 """Races Tina against TRL with bench/race/race.py."""
 
 import json
+import os
 import re
 import statistics
 import subprocess
@@ -51,7 +52,10 @@ def arithmetic_note(experiment: Experiment) -> str:
     """Names the arithmetic of the finished races. Each program chooses it for the processor."""
     outputs = "".join(record.read_text() for record in experiment.folder.glob("*.txt"))
     dtypes = sorted(set(re.findall(r"^TRL computes in (\w+)$", outputs, re.MULTILINE)))
-    doctor = subprocess.run([experiment.tina, "doctor"], check=False, stdout=subprocess.PIPE, text=True)
+
+    # With this variable, `tina doctor` would also test PyTorch, which is slow.
+    variables = {name: value for name, value in os.environ.items() if name != "TINA_PYTHON"}
+    doctor = subprocess.run([experiment.tina, "doctor"], env=variables, check=False, stdout=subprocess.PIPE, text=True)
     [kernels] = re.findall(r"kernels: ([\w-]+)", doctor.stdout)
     return f"TRL computes in {' or '.join(dtypes)}, and Tina with its `{kernels}` kernels."
 
