@@ -30,7 +30,7 @@ def start(checkout: Path, *arguments: str) -> subprocess.Popen[str]:
 
 
 def check(checkout: Path, page: str, *options: str) -> tuple[int, str]:
-    (checkout / "docs/page.md").write_text(page)
+    (checkout / "docs" / "page.md").write_text(page)
     process = start(checkout, "page", *options)
     output = process.communicate()[0]
     return process.returncode, output
@@ -77,7 +77,7 @@ def test_a_page_that_hangs_fails_at_its_deadline(checkout: Path) -> None:
 def test_jobs_that_a_page_leaves_are_killed(checkout: Path, job_control: str) -> None:
     lock = checkout / "lock"
     os.mkfifo(lock)
-    (checkout / "docs/page.md").write_text(sh(f"exec 3>{lock}; set {job_control}; sleep 1000 &"))
+    (checkout / "docs" / "page.md").write_text(sh(f"exec 3>{lock}; set {job_control}; sleep 1000 &"))
     process = start(checkout, "page")
 
     # The pipe ends only when the job, which has inherited it, is gone.
@@ -104,7 +104,7 @@ def test_a_malformed_page_is_refused(checkout: Path, page: str, message: str) ->
 def test_a_page_waits_for_its_port(checkout: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        (checkout / "docs/page.md").write_text(sh(f"tina show --listen 127.0.0.1:{port}"))
+        (checkout / "docs" / "page.md").write_text(sh(f"tina show --listen 127.0.0.1:{port}"))
         with (checkout / f"tmp/tina-guides-{port}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             process = start(checkout, "page")

@@ -1,6 +1,6 @@
 """Prints the test scores of a baseline without a neural network, as JSON: simple_baselines.py DATA NAME
 
-DATA is the folder that bench/figures/prepare_data.py wrote. The metrics are those of docs/tasks.md.
+DATA is the folder that bench/figures/prepare_data.py wrote. The metrics are those of docs/reward-reference.md.
 """
 
 import csv

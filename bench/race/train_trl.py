@@ -42,7 +42,9 @@ args = parser.parse_args()
 
 config = tomllib.loads((args.run / "config.toml").read_text())
 algorithm, learner, sampling = (config[name] for name in ("algorithm", "learner", "sampling"))
-warm_up = config["warmup"]["steps"]
+# Runs of 0.3.0 and earlier store the older names `[warmup]` and `ramp_steps`.
+sft = config["sft"] if "sft" in config else config["warmup"]
+warm_up = sft["steps"]
 torch.set_num_threads(len(os.sched_getaffinity(0)))
 torch.manual_seed(config["run"]["seed"])
 
@@ -169,8 +171,8 @@ if warm_up > 0:
         {"prompt": one["prompt"], "completion": one["gold"]} for one in prompts("train", 1, warm_up)
     ]
     # As in Tina, the rate falls in a straight line, and one that falls begins higher.
-    floor = config["warmup"]["min_lr_ratio"]
-    rate = config["warmup"].get("lr", (10 if floor < 1 else 2) * learner["lr"])
+    floor = sft["min_lr_ratio"]
+    rate = sft.get("lr", (10 if floor < 1 else 2) * learner["lr"])
     supervised = SFTTrainer(
         model=model,
         train_dataset=Dataset.from_list(examples),
@@ -182,7 +184,7 @@ if warm_up > 0:
             learning_rate=rate,
             lr_scheduler_type="polynomial" if floor < 1 else "constant",
             lr_scheduler_kwargs={"lr_end": floor * rate} if floor < 1 else {},
-            warmup_steps=config["warmup"].get("ramp_steps", 0),
+            warmup_steps=sft.get("warmup_steps", sft.get("ramp_steps", 0)),
             completion_only_loss=True,
             **shared,
         ),

@@ -15,7 +15,7 @@ _CONTINUE_IN_TRL = (
 )
 _DISTILLATION = (
     "Tina's own on-policy distillation is the section [teacher] of a config: teacher.top_k turns on the loss of "
-    "DistillationTrainer over the teacher's likeliest tokens, and teacher.beta is its beta (docs/algorithms.md)"
+    "DistillationTrainer over the teacher's likeliest tokens, and teacher.beta is its beta (docs/distillation.md)"
 )
 _TRAINERS = {
     "BCO": None,

@@ -14,7 +14,7 @@ from live import LiveChanges
 from schema import UNSET, Settings, flattened, matches
 from stored import Completion, Snapshot
 
-# These lists restate docs/runs.md. Taking them from the schema would repeat its mistakes.
+# These lists restate docs/run-reference.md. Taking them from the schema would repeat its mistakes.
 FIXED_ON_RESUME = "run.seed lora.* data.* sampling.* teacher.* algorithm.* learner.lr learner.max_* reward.*"
 FREE_ON_RESUME = "algorithm.max_staleness data.epochs reward.*.timeout_s"
 MEASURE = "eval.temperature eval.max_tokens eval.samples sampling.regex sampling.choices sampling.stop"

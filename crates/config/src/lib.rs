@@ -99,9 +99,10 @@ use tina_reward::Reward;
 
 /// The name under which a run stores its config in its folder.
 pub const CONFIG_FILE: &str = "config.toml";
-/// The value of `algorithm.self_imitation` in the learning benchmark of `docs/results.md`.
+/// The value of `algorithm.self_imitation` in the learning benchmark of
+/// `bench/results/training.md`.
 pub const RECOMMENDED_SELF_IMITATION: f64 = 0.5;
-/// The value of `algorithm.entropy_bonus` in the learning benchmark of `docs/results.md`.
+/// The value of `algorithm.entropy_bonus` in the learning benchmark of `bench/results/training.md`.
 pub const RECOMMENDED_ENTROPY_BONUS: f64 = 1.5;
 
 macro_rules! run_config {

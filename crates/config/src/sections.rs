@@ -69,7 +69,7 @@ section! {
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
         /// Experiment trackers to log metrics to. Each gets a subfolder of the run's folder. `wandb`
-        /// needs the Python package of that name (docs/reports.md).
+        /// needs the Python package of that name (docs/trackers.md).
         trackers: Vec<Tracker> = Vec::new();
         /// Remote storage for checkpoints, adapters and the journal (the run's event log), so that
         /// the run survives the loss of this machine: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
@@ -233,9 +233,10 @@ section! {
     #[change = Fork]
     DataSection {
         /// `arithmetic:TASK` (built in; tasks: add1, add2, addmix, sub2, mul21, add3); a file (JSON, CSV, Parquet
-        /// or another format of `docs/data.md`), a folder, or a pattern such as `part-*.jsonl`, relative to the
-        /// config file; or a file of a dataset on the Hugging Face hub, `hf:ORG/NAME[@REV]:PATH`. `{00..09}` in a
-        /// name stands for a range of files, and `{00..}` for as many as there are.
+        /// or another format of `docs/dataset-formats.md`), a folder, or a pattern such as
+        /// `part-*.jsonl`, relative to the config file; or a file of a dataset on the Hugging Face
+        /// hub, `hf:ORG/NAME[@REV]:PATH`. `{00..09}` in a name stands for a range of files, and
+        /// `{00..}` for as many as there are.
         source: Option<String> = None;
         /// A mixture of datasets instead of data.source. Each is a `[[data.sources]]` table with
         /// `source` and an optional sampling `weight` (without weights, an epoch contains every
@@ -244,7 +245,7 @@ section! {
         /// `[data]` for that source.
         sources: Vec<SourceSection> = Vec::new();
         /// Field with the question. `a.b` is a field of a nested object, `a.0` an item of a list. If no row has a
-        /// field `question`, common names are tried; `docs/data.md` lists them.
+        /// field `question`, common names are tried; `docs/dataset-formats.md` lists the main ones.
         question_field: String = String::from("question");
         /// Several fields that form the question together, instead of question_field, such as the
         /// features of a table. Each field that has a value becomes a line `name: value`.
@@ -264,7 +265,8 @@ section! {
         /// Unset: the target is used as it is written, and only the rewards measure it.
         task: Option<TaskName> = None;
         /// Fields with context, such as a passage, which is placed before the question in the
-        /// prompt. Unset: fields with the common names that `docs/data.md` lists; `[]`: none.
+        /// prompt. Unset: fields with the common names that `docs/dataset-formats.md` lists; `[]`:
+        /// none.
         context_fields: Option<Vec<String>> = None;
         /// Template of the user message. `{question}` is replaced by the question and `{field}` by
         /// any field of the row; write `{{` and `}}` for literal braces.
@@ -314,7 +316,7 @@ section! {
         /// and count them.
         bad_rows: BadRows = BadRows::Fail;
         /// Repairs for files that are valid, but damaged. Without them, valid text is read as it is, and a
-        /// warning names the repair that may be needed. `docs/data.md` describes each.
+        /// warning names the repair that may be needed. `docs/dataset-formats.md` describes each.
         repairs: Vec<Repair> = Vec::new();
         /// Maximum number of training examples from each source, sampled with `run.seed` (the first
         /// ones if `shuffle` is false). 0: all.
@@ -381,8 +383,7 @@ section! {
     /// How completions are sampled for training.
     #[change = Fork(Samples, Evaluations)]
     SamplingSection {
-        /// Sampling temperature; training needs a value above 0. At 1 a small model rarely answers
-        /// correctly, so it gets little learning signal.
+        /// Sampling temperature; training needs a value above 0.
         #[change = Fork(Samples)]
         #[range = POSITIVE, "greedy completions of one prompt are identical, so all advantages would be zero"]
         temperature: f64 = 0.7;
@@ -608,12 +609,12 @@ section! {
         advantage_path: Option<String> = None;
         /// Weight of self-imitation: each RL step also does SFT on up to prompts_per_step of the run's
         /// earlier successes, preferring rare ones, so that the policy doesn't lose them
-        /// (docs/algorithms.md). Try 0.5, with entropy_bonus and advantage = "maxrl". 0: off.
+        /// (docs/exploration.md). Try 0.5, with entropy_bonus and advantage = "maxrl". 0: off.
         #[range = 0.0..=100.0]
         self_imitation: f64 = 0.0;
         /// Largest coefficient of an adaptive entropy bonus. A group gets more of it the more it fails, and the further
-        /// its entropy is below ln(completions_per_prompt) nats per completion (docs/algorithms.md). Try
-        /// 1.5, with self_imitation and advantage = "maxrl". 0: off.
+        /// its entropy is below ln(completions_per_prompt) nats per completion
+        /// (docs/exploration.md). Try 1.5, with self_imitation and advantage = "maxrl". 0: off.
         #[range = 0.0..=100.0]
         entropy_bonus: f64 = 0.0;
         /// How several rewards are combined. `sum_then_normalize`: advantages come from the
@@ -685,7 +686,7 @@ section! {
         /// may be when the token is trained on. 0: sampling and training alternate, and the run is
         /// reproducible byte for byte. Above 0: training is pipelined. Workers sample up to this
         /// many further steps at once, in one larger batch, and also while a learner on another
-        /// device trains (docs/scaling.md).
+        /// device trains (docs/distributed.md).
         #[change = EachStart]
         #[reload = Workers]
         #[unit = "steps"]
@@ -891,7 +892,7 @@ section! {
         max_policy_change: Option<f64> = None;
         /// The run ends before an update if the workers' log-probs of several completions differ from
         /// the learner's by more than this on average, beyond what staleness and dropout explain
-        /// (docs/gpu.md). 0: off.
+        /// (docs/gpu-checks.md). 0: off.
         #[change = Operational]
         #[unit = "nats"]
         #[range = 0.0..=2.0]
@@ -1136,7 +1137,7 @@ section! {
         /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run FOLDER`
         /// finds it, and to the join file (`tina up --join-file`).
         advertise: Option<String> = None;
-        /// Port of the dashboard and of `/metrics` (`docs/reports.md`), on the address of `listen`
+        /// Port of the dashboard and of `/metrics` (`docs/trackers.md`), on the address of `listen`
         /// and with the same security rules. If the port is in use, any free port is chosen. 0: no
         /// dashboard.
         #[range = 0..=65535]

@@ -1,5 +1,5 @@
-//! Chooses the adapter and the optimizer of a supervised fine-tuning (SFT) run. `docs/ablations.md` has
-//! the comparisons.
+//! Chooses the adapter and the optimizer of a supervised fine-tuning (SFT) run.
+//! `bench/results/ablations.md` has the comparisons.
 
 /// A run on up to this many examples is short.
 const SHORT_RUN_EXAMPLES: usize = 1_200;

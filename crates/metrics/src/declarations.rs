@@ -33,8 +33,8 @@ declare_metrics! {
     }
 
     /// The fraction of the step's scored completions that were correct by `eval.reward`. It is
-    /// unmeasured if [that reward has no accuracy](evaluation.md#the-measure-of-a-run), such as
-    /// grades from 1 to 10.
+    /// unmeasured if [that reward has no accuracy](evaluation-methods.md#the-measure-of-a-run),
+    /// such as grades from 1 to 10.
     Accuracy("accuracy", Fraction, ZeroToOne, Rewards) {
         title: "Training accuracy",
         chart: Chart::Result,
@@ -250,7 +250,7 @@ declare_metrics! {
         healthy: "It falls gradually while the reward rises. With short answers, a value near 0 is \
             normal once accuracy is high.",
         otherwise: "If entropy collapses while the reward is still low, turn on \
-            [exploration](algorithms.md#exploration) \
+            [exploration](exploration.md) \
             ([details](troubleshooting.md#entropy-collapses-or-every-answer-is-the-same)). If it \
             shoots up and the text degrades, lower `learner.lr`.",
     }
@@ -271,7 +271,7 @@ declare_metrics! {
     }
 
     /// The mean entropy coefficient of the step's groups in
-    /// [exploration](algorithms.md#exploration). It is at most `algorithm.entropy_bonus`.
+    /// [exploration](exploration.md). It is at most `algorithm.entropy_bonus`.
     EntropyCoef("learner.entropy_coef", Number, NonNegative, Divergence) {
         healthy: "The coefficient rises when failing groups repeat themselves. Both fall to 0 as \
             the task gets solved.",
@@ -290,7 +290,7 @@ declare_metrics! {
     TeacherKl("learner.teacher_kl", NatsPerToken, Finite, Divergence) {
         title: "KL from the teacher",
         log: "teacher KL",
-        healthy: "In [distillation](algorithms.md#on-policy-distillation) it falls, and then \
+        healthy: "In [distillation](distillation.md) it falls, and then \
             levels off.",
         otherwise: "If it doesn't fall, raise `learner.lr`, or `teacher.weight` if rewards compete \
             with it. If it falls and accuracy doesn't rise, evaluate the teacher.",
@@ -334,7 +334,7 @@ declare_metrics! {
         otherwise: "Set `lora.dropout = 0`, lower `algorithm.max_staleness`, or use the same kind \
             of device for workers and learner. `algorithm.importance = \"token\"` corrects for a \
             mismatch that remains. A mismatch that neither dropout nor staleness explains [ends \
-            the run](gpu.md#a-wrong-sampler).",
+            the run](gpu-checks.md#a-wrong-sampler).",
     }
 
     /// The largest difference between a token's log-prob in the learner and at sampling.
@@ -395,8 +395,8 @@ declare_metrics! {
     }
 
     /// The lower bound of the accuracy's [95 % confidence
-    /// interval](evaluation.md#how-confidence-intervals-are-computed), which is the band around its
-    /// curve in the dashboard.
+    /// interval](evaluation-methods.md#how-confidence-intervals-are-computed), which is the band
+    /// around its curve in the dashboard.
     EvalAccuracyLow("evals.accuracy_low", Fraction, ZeroToOne, Evaluation) {
         healthy: "It is narrower than the gain that you want to detect.",
         otherwise: "Raise `data.held_out`. To compare two adapters, use the paired difference of \
@@ -469,8 +469,8 @@ declare_metrics! {
         tracker: "train/seconds/total",
         prometheus: "step_seconds",
         healthy: "It follows the completion length.",
-        otherwise: "`tina status` names the [bottleneck](reports.md#where-the-time-goes) and its \
-            remedy.",
+        otherwise: "`tina status` names the [bottleneck](reports.md#see-where-the-time-goes) and \
+            its remedy.",
     }
 
     /// The time until the step's last completion arrived.
@@ -519,7 +519,7 @@ declare_metrics! {
         tracker: "train/seconds/learn",
         healthy: "The two are close, and follow `learner.tokens_forwarded`.",
         otherwise: "A gap is time spent on transfers or on waiting for the learner. If both are \
-            long, use a GPU or [more ranks](scaling.md#a-learner-on-several-gpus).",
+            long, use a GPU or [more ranks](distributed.md#a-learner-on-several-gpus).",
     }
 
     /// The learner's time for the step, as it measures it.
@@ -574,8 +574,8 @@ declare_metrics! {
     SecondsLearnerWait("seconds_learner_wait", Seconds, NonNegative, Time) {
         title: "Learner waiting",
         healthy: "In synchronous training, each side waits while the other works.",
-        otherwise: "[Pipelined training](scaling.md#pipelined-training) overlaps them if they have \
-            separate devices. Then add capacity to the side that doesn't wait.",
+        otherwise: "[Pipelined training](distributed.md#pipelined-training) overlaps them if they \
+            have separate devices. Then add capacity to the side that doesn't wait.",
     }
 
     /// The time since the previous step, including any evaluation, that workers waited for the
@@ -589,7 +589,7 @@ declare_metrics! {
     SecondsCoordinator("seconds_coordinator", Seconds, NonNegative, Time) {
         healthy: "It is a small part of the step.",
         otherwise: "Check whether the coordinator's machine is overloaded, and compare with its \
-            [measured throughput](performance.md#coordinator-throughput).",
+            [measured throughput](../bench/results/speed.md#coordinator-throughput).",
     }
 
     // Tokens, memory and cost
@@ -621,7 +621,7 @@ declare_metrics! {
         healthy: "It exceeds `learner.tokens_trained` by about the length of the prompts. It can \
             be lower if many completions are identical.",
         otherwise: "If prompts dominate, shorten them, or use [fewer prompts and larger \
-            groups](algorithms.md#batch-size-and-group-size).",
+            groups](grpo.md#choose-the-batch-size-and-the-runs-length).",
     }
 
     /// The peak resident memory of the learner's process since its start, including a colocated
@@ -639,6 +639,6 @@ declare_metrics! {
         log: "$",
         healthy: "It grows steadily, and is 0 if no price is set.",
         otherwise: "Set `cost.budget_usd` to [end the run at a \
-            budget](runs.md#limits-of-time-and-cost).",
+            budget](run-reference.md#limits-of-time-and-cost).",
     }
 }

@@ -14,7 +14,8 @@ use tina_model_files::{
 /// `kept` may differ from 1 by this much.
 const MAX_BIAS: f64 = 0.1;
 /// Rounding errors are independent and mostly cancel in a matmul, whereas a trained update adds up,
-/// so noise many times its size is harmless. docs/export.md has the measurements behind this limit.
+/// so noise many times its size is harmless. bench/results/ablations.md has the measurements behind
+/// this limit.
 const MAX_NOISE: f64 = 50.0;
 /// Matrices are compared in slices of rows, because an embedding in f32 can take gigabytes.
 const SLICE_ROWS: usize = 256;

@@ -1,5 +1,5 @@
 //! Derives defaults for unset config keys from the model and the dataset. `docs/configuration.md`
-//! states the rules, and `docs/ablations.md` has the comparisons.
+//! states the rules, and `bench/results/ablations.md` has the comparisons.
 
 use tina_config::{Derived, RunConfig};
 use tina_data::Dataset;

@@ -11,7 +11,7 @@ pub const TAIL: usize = 32;
 
 /// The message for a run that ended by early stopping. See [`has_stopped_improving`].
 pub const EARLY_STOPPING_MESSAGE: &str =
-    "early stopping: the held-out results stopped improving (eval.patience)";
+    "early stopping: the held-out results are perfect, or stopped improving (eval.patience)";
 
 /// The accuracy of an evaluation, with its interval.
 pub fn accuracy_of(record: &v1::EvalRecord) -> Estimate {

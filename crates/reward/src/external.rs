@@ -16,7 +16,7 @@ choices! {
 }
 
 section! {
-    /// A custom reward function: an external program in any language. `docs/rewards.md` describes
+    /// A custom reward function: an external program in any language. `docs/protocols.md` describes
     /// the protocol.
     External {
         /// The custom reward program and its arguments. It runs in the directory where tina is

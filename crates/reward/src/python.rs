@@ -8,7 +8,7 @@ use crate::{CompletionView, RequestScope, RewardScore, Rule, RuleOutput};
 section! {
     /// A custom reward function in a Python file, as in verl: `compute_score(data_source,
     /// solution_str, ground_truth, extra_info)`, or as in TRL: `reward(completions, **kwargs)`.
-    /// `docs/rewards.md` describes the arguments.
+    /// `docs/reward-reference.md` describes the arguments.
     Python {
         /// The Python file (verl's `custom_reward_function.path`). If it isn't in the directory
         /// where tina is started, it is looked up next to the config.

@@ -19,7 +19,8 @@ use crate::{
     settings_history::SettingsHistory,
 };
 
-/// A line of `tina run rollouts`. The names are a public interface, which `docs/reports.md` describes.
+/// A line of `tina run rollouts`. The names are a public interface, which `docs/run-reference.md`
+/// describes.
 #[derive(Serialize)]
 pub struct Rollout<'a> {
     step: u64,

@@ -156,7 +156,7 @@ fn slow_the_formula_gives_the_peak_resident_memory_of_a_step() {
     ]);
 }
 
-/// This test produces the memory figures in `docs/performance.md`.
+/// This test produces the memory figures in `bench/results/speed.md`.
 #[test]
 #[ignore = "minutes of two cores"]
 fn the_formula_gives_the_peak_resident_memory_of_a_step_of_smollm2() {

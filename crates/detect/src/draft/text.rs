@@ -17,7 +17,8 @@ use crate::{
 const PATIENCE: usize = 5;
 /// The number of prompts per RL step for datasets with short answers.
 const SHORT_ANSWER_PROMPTS: usize = 16;
-/// In the runs of `docs/ablations.md`, this rank was faster than the default and about as accurate.
+/// In the runs of `bench/results/ablations.md`, this rank was faster than the default and about as
+/// accurate.
 const SMALL_MODEL_RANK: usize = 8;
 /// This many tokens hold a whole step of a small model, so its tool list is computed only once.
 const TOOL_LIST_MICRO_BATCH: usize = 4_096;
@@ -147,7 +148,7 @@ impl Draft {
         }
         if !self.repairs.is_empty() {
             let names: Vec<&str> = self.repairs.iter().map(|repair| repair.as_str()).collect();
-            data += "# Changes to the file's valid text (docs/data.md).\n";
+            data += "# Changes to the file's valid text (docs/dataset-formats.md).\n";
             data += &format!("repairs = {}\n", Value::from(names));
         }
         if let Some(row) = &self.bad_row {
@@ -185,7 +186,7 @@ impl Draft {
         if self.all_turns {
             more += "# Every assistant message of a conversation is trained on, not only the last.\nall_turns = true\n";
         }
-        more += "# Uncomment this for faster steps on a CPU, which may cost accuracy (docs/algorithms.md).\n\
+        more += "# Uncomment this for faster steps on a CPU, which may cost accuracy (docs/keys.md).\n\
                  # gradient_filter = 0.002\n";
         let learner = self.sft_learner(schedule.recipe);
         format!(
@@ -278,7 +279,7 @@ impl Draft {
         let mut keys = String::new();
         if self.explores() {
             keys += &format!(
-                "# Exploration keeps GRPO from settling on its first solutions, but steps take longer (docs/algorithms.md).\n\
+                "# Exploration keeps GRPO from settling on its first solutions, but steps take longer (docs/exploration.md).\n\
                  # Remove these three keys for plain GRPO, or to compare losses as they were published.\n\
                  advantage = \"maxrl\"\n\
                  self_imitation = {RECOMMENDED_SELF_IMITATION}\n\

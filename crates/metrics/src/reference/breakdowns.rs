@@ -18,9 +18,9 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
         section: Section::Rewards,
         description: "For each reward function: its `name`, its `mean` before weighting, its \
             number of `scored` completions, its number of [unscored \
-            completions](rewards.md#unscored-completions), `not_judged`, and the most frequent \
-            `unscored_reason`. The [metrics of a reward](rewards.md#metrics-of-a-reward) are \
-            listed here too.",
+            completions](reward-reference.md#unscored-completions), `not_judged`, and the most \
+            frequent `unscored_reason`. The [metrics of a \
+            reward](reward-reference.md#python-functions) are listed here too.",
         healthy: "The reward for correctness rises, and few completions are unscored.",
         otherwise: "If only a format or length reward rises, lower its `weight`, or [normalise \
             each reward](algorithms.md#multiple-rewards). `TINA_LOG=debug` logs why a completion \
@@ -45,8 +45,9 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
         description: "The reward on each dataset that the step has scored completions of. Empty \
             unless the examples come from several (data.sources).",
         healthy: "The reward rises on every dataset.",
-        otherwise: "Read that dataset's [never solved prompts](reports.md#training-prompts), and \
-            check that [a reward applies to it](rewards.md#rewards-for-some-examples).",
+        otherwise: "Read that dataset's [never solved prompts](run-reference.md#training-prompts), \
+            and check that [a reward applies to \
+            it](reward-reference.md#rewards-for-some-examples).",
         shown_in: "the dashboard (Reward on NAME), trackers (`train/sources/NAME`), JSON.",
     },
     Breakdown {
@@ -65,8 +66,9 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
         names: &["evals.reward"],
         section: Section::Evaluation,
         description: "The mean of `eval.reward` with its confidence interval. It is set if that \
-            reward is graded, and is then [the run's measure](evaluation.md#the-measure-of-a-run). \
-            Trackers also get it for a binary reward.",
+            reward is graded, and is then [the run's \
+            measure](evaluation-methods.md#the-measure-of-a-run). Trackers also get it for a \
+            binary reward.",
         healthy: "It rises with the training reward.",
         otherwise: "If only the training reward rises, use more examples or fewer steps. Read some \
             completions even if both rise, because both can reward the same exploit.",
@@ -76,8 +78,8 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
     Breakdown {
         names: &["evals.pass_at_k"],
         section: Section::Evaluation,
-        description: "[pass@k](evaluation.md#metrics) with its confidence interval, for k = 1, 2, \
-            4, … up to `eval.samples`.",
+        description: "[pass@k](evaluation-methods.md#metrics) with its confidence interval, for k \
+            = 1, 2, 4, … up to `eval.samples`.",
         healthy: "Before RL, pass@k is well above pass@1. Training narrows that gap from below.",
         otherwise: "If it is near 0 for the largest k, RL has nothing to reinforce: start with SFT \
             or a larger model. If it falls while pass@1 rises, the model is losing diversity: stop \
@@ -87,8 +89,8 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
     Breakdown {
         names: &["evals.metrics"],
         section: Section::Evaluation,
-        description: "The [metrics of the task](tasks.md#metrics), such as `micro_f1`. The list is \
-            empty without `data.task`.",
+        description: "The [metrics of the task](reward-reference.md#metrics-of-tasks), such as \
+            `micro_f1`. The list is empty without `data.task`.",
         healthy: "Scores rise, and error rates fall.",
         otherwise: "Find the weak field or label among the entries `f1/NAME`, and check its \
             examples. If `valid_json` is low, train longer or use [a \
@@ -112,7 +114,7 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
             (data.sources).",
         healthy: "Accuracy rises on every dataset.",
         otherwise: "Raise the `weight` of the dataset that lags, and check that [a reward applies \
-            to it](rewards.md#rewards-for-some-examples).",
+            to it](reward-reference.md#rewards-for-some-examples).",
         shown_in: "the dashboard (Held-out accuracy on NAME), trackers, JSON.",
     },
     Breakdown {
@@ -131,7 +133,7 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
         names: &["phases", "timeline"],
         section: Section::Time,
         description: "The time since the previous step, including any evaluation: divided by [what \
-            the run was waiting for](reports.md#where-the-time-goes), and as spans for each \
+            the run was waiting for](reports.md#see-where-the-time-goes), and as spans for each \
             process.",
         healthy: "`sample` and `train` take most of the time.",
         otherwise: "Shorten the longest phase. If that is `wait`, look for lost or restarted \
@@ -147,8 +149,8 @@ pub(super) const BREAKDOWNS: &[Breakdown] = &[
             forward passes, their fixed cost and the capacity of its KV cache, from which `tina \
             status` compares layouts.",
         healthy: "Workers contribute in proportion to their speed.",
-        otherwise: "If one contributes nothing, check its [state](reports.md#status-over-grpc). A \
-            much slower worker is [left idle on purpose](scaling.md#dispatch).",
+        otherwise: "If one contributes nothing, check its [state](run-reference.md#worker-states). \
+            A much slower worker is [left idle on purpose](distributed.md#dispatch).",
         shown_in: "the dashboard (Slots in use, Timeline), trackers, JSON.",
     },
 ];

@@ -239,8 +239,8 @@ pub(super) fn unscored_advice(history: &History<'_>) -> String {
             format!("The output of the reward {name:?} is in logs/reward-{index}.log.")
         }
         Some((_, kind)) if kind.rule().verifier().is_some() => {
-            "`tina data` shows the reference answers, and docs/rewards.md describes what each \
-             reward accepts."
+            "`tina data` shows the reference answers, and docs/reward-reference.md describes what \
+             each reward accepts."
                 .to_owned()
         }
         None if history.has_environment() => {

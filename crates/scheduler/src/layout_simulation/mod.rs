@@ -2,7 +2,7 @@
 //! `tina check --gpu` and `tina status` against them.
 //!
 //! `cluster` runs the real scheduler against a simulated `worker` and learner, whose times come from
-//! `gpu`. docs/performance.md explains the method, and has the table that `tests` prints.
+//! `gpu`. bench/results/gpus.md explains the method, and has the table that `tests` prints.
 
 mod cluster;
 mod gpu;

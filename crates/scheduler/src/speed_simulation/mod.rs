@@ -1,7 +1,7 @@
 //! Measures how well the scheduler uses workers of unequal speed, in virtual time.
 //!
 //! `cluster` runs the scheduler against simulated workers, and `bound` computes the time of an
-//! ideal cluster. docs/performance.md summarises the table that is printed here.
+//! ideal cluster. bench/results/speed.md summarises the table that is printed here.
 //! `short_steps` tests workers that are suspended, and whose speed the sampler's meter measures.
 
 mod bound;
@@ -186,7 +186,7 @@ fn unequal_workers_sample_nearly_as_fast_as_an_ideal_cluster() {
 }
 
 #[test]
-#[ignore = "takes minutes; docs/performance.md has the command"]
+#[ignore = "takes minutes; bench/results/speed.md has the command"]
 fn print_the_table_of_the_docs() {
     for device in [CPU, GPU] {
         for (count, speeds) in [

@@ -6,8 +6,8 @@
 //!   compares two expressions. `measure` handles units of measure, and [`fuel`] bounds the work of
 //!   all of them.
 //!
-//! `docs/rewards.md` describes extraction and equivalence, and `docs/reward-reference.md` lists the
-//! differences from math-verify.
+//! `docs/reward-reference.md` describes extraction and equivalence, and lists the differences from
+//! math-verify.
 
 pub(crate) mod config;
 pub(crate) mod equal;
