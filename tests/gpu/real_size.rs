@@ -152,6 +152,36 @@ fn slow_wrong_decoding_of_large_batches_ends_a_run_before_it_samples() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
+fn slow_a_top_k_kernel_that_is_wrong_in_large_batches_ends_a_run_with_a_teacher() {
+    let bench = bench(&json!({}));
+    let teacher = format!("teacher.source={}", bench.path("model").display());
+    let sets = [&SMALL[..], &[&teacher, "teacher.top_k=8"]].concat();
+    // The three kernels have one thread block for each target.
+    let targets = largest_in_self_test(&bench, "bf16", "select_top_k");
+
+    for (kernel, part) in [
+        ("select_top_k", "the selection of the top k tokens"),
+        ("top_k_logprobs", "the top-k distribution"),
+        (
+            "top_k_logprobs_backward",
+            "the backward pass of distillation",
+        ),
+    ] {
+        let spoil = format!("{kernel}:sign:from={targets}");
+        let ended = train(&bench, kernel, &sets, &[(SPOIL, &spoil)]);
+        let finding = format!("fails the check at real size: {part}");
+        assert!(
+            ended.stderr.contains(&finding),
+            "{kernel}: {}",
+            ended.stderr
+        );
+        assert!(bench.steps(kernel).is_empty());
+    }
+    assert_eq!(train(&bench, "healthy", &sets, &[]).summary()["steps"], 3);
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
 fn slow_one_wrong_gpu_ends_the_run_instead_of_leaving_it_to_the_other() {
     let bench = bench(&json!({}));
     let sets = [&SMALL[..], &["run.steps=1000000"]].concat();

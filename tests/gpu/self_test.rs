@@ -9,6 +9,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use tina_gpu_emulator::MACHINE_CODE_PREFIX;
 
 use super::fixtures::bench_of_family;
@@ -271,21 +272,81 @@ fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
     );
 }
 
+/// Installs `tina` like a release, with `ptx` as its precompiled kernels. The program looks for those
+/// beside its own path. Returns the folder that has `bin/tina`.
+fn install_with_machine_code(ptx: &str) -> TempDir {
+    let prefix = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let shared = prefix.path().join("share/tina");
+    fs::create_dir_all(prefix.path().join("bin")).unwrap();
+    fs::create_dir_all(&shared).unwrap();
+    fs::hard_link(env!("CARGO_BIN_EXE_tina"), prefix.path().join("bin/tina")).unwrap();
+
+    let hash = &PTX.lines().next().unwrap().rsplit(' ').next().unwrap()[..16];
+    let cubin = shared.join(format!("kernels-{hash}-sm_86.cubin"));
+    fs::write(cubin, format!("{MACHINE_CODE_PREFIX}{ptx}\0")).unwrap();
+    prefix
+}
+
+/// Returns the PTX with another constant in those additions of a kernel that have this type and constant.
+fn with_stride(kernel: &str, addition: &str, stride: usize, wrong_stride: usize) -> String {
+    let (entry, constant) = (format!(".entry {kernel}("), format!(", {stride};"));
+    let mut is_inside = false;
+    let mut ptx = String::new();
+    for line in PTX.split_inclusive('\n') {
+        if line.contains(".entry ") {
+            is_inside = line.contains(&entry);
+        }
+        if is_inside && line.contains(addition) {
+            ptx += &line.replace(&constant, &format!(", {wrong_stride};"));
+        } else {
+            ptx += line;
+        }
+    }
+    assert!(ptx != PTX, "{kernel} has no {addition} of {stride}");
+    ptx
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_top_k_kernel_that_is_wrong_only_after_its_first_round_is_noticed() {
+    let one_round = bench_of_family(&json!({ "vocab_size": 2304 }));
+    let many_rounds = bench_of_family(&json!({ "vocab_size": 151_936 }));
+    let run = |ptx: &str, bench: &Bench| {
+        let prefix = install_with_machine_code(ptx);
+        let program = on_two_gpus(Command::new(prefix.path().join("bin/tina")));
+        let (status, detail) = self_test(program, bench, "auto", &[]);
+        println!("{status}: {detail}");
+        (status, detail)
+    };
+    assert_eq!(run(PTX, &many_rounds).0, "ok");
+
+    // The first kernel skips every second round, and the others read their first logits again.
+    let cases = [
+        (
+            with_stride("select_top_k", "add.s32", 8192, 16_384),
+            "the selection of the top k tokens",
+        ),
+        (
+            with_stride("top_k_logprobs", "add.s64", 1024, 0),
+            "the top-k distribution",
+        ),
+        (
+            with_stride("top_k_logprobs_backward", "add.s64", 32_768, 0),
+            "the gradient of distillation",
+        ),
+    ];
+    for (ptx, check) in cases {
+        assert_eq!(run(&ptx, &one_round).0, "ok", "{check}");
+        let (status, detail) = run(&ptx, &many_rounds);
+        assert!(status == "warning" && detail.contains(check), "{detail}");
+    }
+}
+
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn wrong_machine_code_is_replaced_by_ptx() {
-    // The program looks for machine code beside its own path, so it is installed like a release.
-    let prefix = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let (program, shared) = (
-        prefix.path().join("bin/tina"),
-        prefix.path().join("share/tina"),
-    );
-    fs::create_dir_all(prefix.path().join("bin")).unwrap();
-    fs::create_dir_all(&shared).unwrap();
-    fs::hard_link(env!("CARGO_BIN_EXE_tina"), &program).unwrap();
-    let hash = &PTX.lines().next().unwrap().rsplit(' ').next().unwrap()[..16];
-    let cubin = shared.join(format!("kernels-{hash}-sm_86.cubin"));
-    fs::write(cubin, format!("{MACHINE_CODE_PREFIX}{PTX}\0")).unwrap();
+    let prefix = install_with_machine_code(PTX);
+    let program = prefix.path().join("bin/tina");
     let bench = bench();
     let run = |environment: &[(&str, &str)]| {
         self_test(

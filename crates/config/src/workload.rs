@@ -21,7 +21,7 @@ impl RunConfig {
                 .map(|tokens| tokens as usize),
             sequences: algorithm.prompts_per_step as usize
                 * algorithm.completions_per_prompt as usize,
-            has_top_k: self.teacher.top_k.is_some(),
+            top_k: self.teacher.top_k.map(|k| k as usize),
         };
         // Evaluations may be far longer than training, and would make a check of the device very slow.
         if self.eval_max_tokens() > self.max_tokens() && !self.has_environment() {

@@ -48,6 +48,6 @@ pub struct TrainingSizes {
     pub micro_batch_tokens: Option<usize>,
     /// The number of sequences in a step.
     pub sequences: usize,
-    /// Whether the loss needs the log-probs of a teacher's top k tokens.
-    pub has_top_k: bool,
+    /// How many of a teacher's top tokens the loss compares, if any.
+    pub top_k: Option<usize>,
 }

@@ -49,7 +49,7 @@ impl Decoder {
             ..LoadOptions::for_training(Device::open(device)?)
         };
         let coverage = match sizes.training {
-            Some(training) if training.has_top_k => Coverage::WithTopK,
+            Some(training) if training.top_k.is_some() => Coverage::WithTopK,
             _ => Coverage::Common,
         };
         let decoder = Arc::new(Self::load_with_self_test(model, &options, coverage)?);

@@ -27,7 +27,7 @@ fn sizes(sequence_tokens: usize, decoding_rows: usize, micro_batch_tokens: usize
         sequence_tokens,
         decoding_rows,
         training: Some(TrainingSizes {
-            has_top_k: false,
+            top_k: Some(32),
             micro_batch_tokens: Some(micro_batch_tokens),
             sequences: 32,
         }),

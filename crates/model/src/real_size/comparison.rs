@@ -30,6 +30,19 @@ pub enum Part {
         module: String,
         tokens: usize,
     },
+    /// The likeliest tokens of a micro-batch, compared with those that the CPU finds in the logits.
+    TopKSelection {
+        tokens: usize,
+    },
+    /// The log-probs of the classes of top-k distillation.
+    TopKForward {
+        tokens: usize,
+    },
+    /// The gradient of a module for those log-probs, compared with that for ordinary ones.
+    TopKBackward {
+        module: String,
+        tokens: usize,
+    },
     /// The error of a repeated pass is the number of values that have changed.
     RepeatedForward {
         tokens: usize,
@@ -111,6 +124,19 @@ impl fmt::Display for Comparison {
                 f,
                 "the backward pass on {tokens} tokens gives {module} a gradient that differs from finite \
                  differences"
+            ),
+            Part::TopKSelection { tokens } => write!(
+                f,
+                "the selection of the top k tokens in a pass on {tokens} tokens differs from the CPU's"
+            ),
+            Part::TopKForward { tokens } => write!(
+                f,
+                "the top-k distribution in a pass on {tokens} tokens differs from the full one"
+            ),
+            Part::TopKBackward { module, tokens } => write!(
+                f,
+                "the backward pass of distillation on {tokens} tokens gives {module} a gradient that differs \
+                 from that of ordinary log-probs"
             ),
         }?;
 

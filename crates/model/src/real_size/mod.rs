@@ -11,6 +11,7 @@
 //! - `sampling`: prefill, decoding and token sampling
 //! - `training`: the forward and the backward pass of a micro-batch
 //! - `finite_differences`: the gradient's definition
+//! - `top_k`: the same passes with the classes of top-k distillation
 //! - `repetition`: equal inputs give equal bits
 //! - `comparison`: the outcome of one comparison
 //! - `startup`: when a run does the check; `record`: remembers that a device has passed
@@ -22,6 +23,7 @@ mod record;
 mod repetition;
 mod sampling;
 mod startup;
+mod top_k;
 mod training;
 
 use std::{mem::discriminant, time::Instant};
@@ -190,7 +192,11 @@ fn stages(decoder: &Decoder, sizes: &BatchSizes) -> Vec<Stages> {
     // A sequence that exceeds the budget gets a micro-batch of its own.
     let tokens = budget.min(training.sequences * longest).max(longest);
     let training = Stages {
-        stages: &[training::compare, finite_differences::compare],
+        stages: &[
+            training::compare,
+            finite_differences::compare,
+            top_k::compare,
+        ],
         size: tokens.max(MIN_MICRO_BATCH_TOKENS),
         min_size: MIN_MICRO_BATCH_TOKENS,
     };

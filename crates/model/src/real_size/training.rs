@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The mean error of a window of log-probs, in nats.
-const LOG_PROBS: Tolerance = Tolerance {
+pub(super) const LOG_PROBS: Tolerance = Tolerance {
     min: 0.005,
     max: 0.3,
 };
@@ -24,7 +24,7 @@ const GRADIENTS: Tolerance = Tolerance {
 };
 const SMALLER_PASSES: usize = 4;
 /// At temperature 1, most tokens of the text would be so certain that no error could move their log-probs.
-const DISTRIBUTION: Distribution = Distribution {
+pub(super) const DISTRIBUTION: Distribution = Distribution {
     temperature: 3.0,
     ..Distribution::FULL
 };
@@ -76,7 +76,17 @@ impl MicroBatch {
         self.completions.iter().map(Vec::len).sum()
     }
 
-    fn pack(&self) -> (PackedRows, Vec<Target>) {
+    /// Returns the prompt followed by the last completion, whose targets are the batch's last.
+    pub(super) fn last_sequence(&self) -> Vec<u32> {
+        let completion = self.completions.last().map_or(&[][..], Vec::as_slice);
+        [&self.prompt, completion].concat()
+    }
+
+    pub(super) fn last_completion_len(&self) -> usize {
+        self.completions.last().map_or(0, Vec::len)
+    }
+
+    pub(super) fn pack(&self) -> (PackedRows, Vec<Target>) {
         let completions: Vec<&[u32]> = self.completions.iter().map(Vec::as_slice).collect();
         let mut rows = PackedRows::new();
         let targets = rows.push_group(&self.prompt, &completions).concat();
@@ -163,7 +173,7 @@ fn compare_forward(inputs: &Inputs<'_>, batch: &MicroBatch, tokens: usize) -> Re
     })
 }
 
-fn worst_window(expected: &[f32], found: &[f32]) -> f32 {
+pub(super) fn worst_window(expected: &[f32], found: &[f32]) -> f32 {
     let differences: Vec<f32> = expected
         .iter()
         .zip(found)
@@ -194,6 +204,19 @@ fn compare_backward(
     let found = gradient(decoder, &whole, &weights, adapter, dropout)?;
     let errors = matrix_errors(&expected, &found)?;
 
+    let part = |module| Part::Backward { module, tokens };
+    let mut comparisons = compare_modules(inputs, &errors, &noises, part);
+    comparisons.extend(repetition);
+    Ok(comparisons)
+}
+
+/// Compares the errors of each module's matrices with their noise. Both come from [`matrix_errors`].
+pub(super) fn compare_modules(
+    inputs: &Inputs<'_>,
+    errors: &[f32],
+    noises: &[f32],
+    part: impl Fn(String) -> Part,
+) -> Vec<Comparison> {
     let mut comparisons = Vec::new();
     for (module, layers) in inputs.modules() {
         for a_or_b in 0..2 {
@@ -201,20 +224,16 @@ fn compare_backward(
             let typical =
                 |values: &[f32]| median(layers.iter().map(|a| values[a + a_or_b]).collect());
             comparisons.push(Comparison {
-                part: Part::Backward {
-                    module: module.to_owned(),
-                    tokens,
-                },
-                error: typical(&errors),
-                tolerance: GRADIENTS.for_noise(typical(&noises)),
+                part: part(module.to_owned()),
+                error: typical(errors),
+                tolerance: GRADIENTS.for_noise(typical(noises)),
             });
         }
     }
-    comparisons.extend(repetition);
-    Ok(comparisons)
+    comparisons
 }
 
-fn matrix_errors(expected: &[Tensor], found: &[Tensor]) -> Result<Vec<f32>> {
+pub(super) fn matrix_errors(expected: &[Tensor], found: &[Tensor]) -> Result<Vec<f32>> {
     let mut errors = Vec::with_capacity(expected.len());
     for (expected, found) in expected.iter().zip(found) {
         errors.push(with_slices(&[expected, found], |pair| {

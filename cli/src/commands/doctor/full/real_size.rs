@@ -120,6 +120,9 @@ fn largest_shares(report: &RealSizeReport) -> Vec<(&'static str, f64)> {
             Part::Forward { .. } => "forward",
             Part::Backward { .. } => "backward",
             Part::Gradient { .. } => "finite_differences",
+            Part::TopKSelection { .. } | Part::TopKForward { .. } | Part::TopKBackward { .. } => {
+                "distillation"
+            }
         };
         let share = f64::from(comparison.share());
         match shares.iter_mut().find(|(known, _)| *known == kind) {

@@ -68,61 +68,62 @@ impl fmt::Display for CheckResult {
     }
 }
 
-/// A check returns its error.
-type Check = fn(&mut Pair) -> Result<f32>;
+/// A check has a name, a tolerance, and a function that returns its error.
+#[derive(Clone, Copy)]
+pub(super) struct Check(&'static str, f32, fn(&mut Pair) -> Result<f32>);
+
+impl Check {
+    pub(super) fn name(&self) -> &'static str {
+        self.0
+    }
+}
 
 const SAMPLING: &str = "sampling";
 const CONSTRAINED_SAMPLING: &str = "constrained sampling";
 
-const INFERENCE: [(&str, f32, Check); 6] = [
-    ("prefill", LOGITS, Pair::prefill),
-    (SAMPLING, F32, Pair::sampling),
-    (CONSTRAINED_SAMPLING, F32, Pair::constrained_sampling),
-    ("decoding", LOGITS, Pair::decoding),
-    ("replayed decoding", LOGITS, Pair::replayed_decoding),
-    ("speculative decoding", LOGITS, Pair::speculative_decoding),
+pub(super) const PREFILL: Check = Check("prefill", LOGITS, Pair::prefill);
+
+pub(super) const INFERENCE: [Check; 6] = [
+    PREFILL,
+    Check(SAMPLING, F32, Pair::sampling),
+    Check(CONSTRAINED_SAMPLING, F32, Pair::constrained_sampling),
+    Check("decoding", LOGITS, Pair::decoding),
+    Check("replayed decoding", LOGITS, Pair::replayed_decoding),
+    Check("speculative decoding", LOGITS, Pair::speculative_decoding),
 ];
 
-const TRAINING: [(&str, f32, Check); 5] = [
-    ("the sum of all probabilities", F32, Pair::normalization),
-    ("the forward pass of training", LOG_PROBS, Pair::forward),
-    ("the gradient", GRADIENTS, Pair::backward),
-    ("the gradient with dropout", GRADIENTS, Pair::dropout),
-    ("gradient accumulation", F32, Pair::accumulation),
+pub(super) const TRAINING: [Check; 5] = [
+    Check("the sum of all probabilities", F32, Pair::normalization),
+    Check("the forward pass of training", LOG_PROBS, Pair::forward),
+    Check("the gradient", GRADIENTS, Pair::backward),
+    Check("the gradient with dropout", GRADIENTS, Pair::dropout),
+    Check("gradient accumulation", F32, Pair::accumulation),
 ];
 
-const TOP_K: [(&str, f32, Check); 3] = [
-    ("the top-k distribution", F32, Pair::top_k_log_probs),
-    (
+pub(super) const TOP_K: [Check; 3] = [
+    Check("the top-k distribution", F32, Pair::top_k_log_probs),
+    Check(
         "the selection of the top k tokens",
         F32,
         Pair::top_k_selection,
     ),
-    (
+    Check(
         "the gradient of distillation",
         GRADIENTS,
         Pair::top_k_backward,
     ),
 ];
 
-/// This many checks precede those of `TOP_K`.
-pub(super) const COMMON_CHECKS: usize = INFERENCE.len() + TRAINING.len();
-
-/// Runs up to `limit` checks, and stops after the first one that fails.
+/// Runs checks in their order, and stops after the first one that fails.
 pub(super) fn run(
     gpu: &Arc<Gpu>,
     miniature: &Miniature,
     options: &LoadOptions,
-    limit: usize,
+    checks: &[Check],
 ) -> Result<Vec<CheckResult>> {
-    let mut checks = INFERENCE.to_vec();
-    if options.train {
-        checks.extend(TRAINING.into_iter().chain(TOP_K));
-    }
-
     let mut pair = Pair::new(miniature, options)?;
     let mut results = Vec::new();
-    for (name, tolerance, check) in checks.into_iter().take(limit) {
+    for &Check(name, tolerance, check) in checks {
         let (error, launched) = gpu.trace(|| check(&mut pair));
         let result = CheckResult {
             name,

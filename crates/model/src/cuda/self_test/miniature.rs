@@ -19,6 +19,10 @@ use crate::{Adapter, kernels::delta_net::DeltaHeads};
 const MAX_WIDTH: usize = 320;
 /// The sampling kernels have 1,024 threads, so each of them gets several tokens.
 const MAX_VOCABULARY: usize = 2304;
+/// The top-k kernels read 8,192 logits per round. This gives them two full rounds and a partial one.
+const LARGE_VOCABULARY: usize = 20_001;
+/// The top-k kernels don't depend on the width, and a narrow model keeps a large vocabulary cheap.
+const NARROW_WIDTH: usize = 64;
 /// With two heads, a kernel that confuses them gives wrong results.
 const MAX_KV_HEADS: usize = 2;
 /// The kernels of a delta net need a multiple of four value heads.
@@ -43,7 +47,19 @@ pub(super) struct Miniature {
 impl Miniature {
     /// Creates a model with the head width and the kinds of layers of `real`.
     pub(super) fn like(real: &ModelConfig) -> Result<Self> {
-        let config = shrunk(real);
+        Self::random(shrunk(real))
+    }
+
+    /// Creates a model like that of [`Self::like`] for the kernels of distillation.
+    pub(super) fn with_large_vocabulary(real: &ModelConfig) -> Result<Self> {
+        Self::random(ModelConfig {
+            vocab_size: real.vocab_size.min(LARGE_VOCABULARY),
+            hidden_size: real.hidden_size.min(NARROW_WIDTH),
+            ..shrunk(real)
+        })
+    }
+
+    fn random(config: ModelConfig) -> Result<Self> {
         let mut weights = MapWeights::random(&config, 1)?;
         // With weights that bf16 can hold, both devices compute with the same numbers.
         for (name, tensor) in &mut weights.0 {

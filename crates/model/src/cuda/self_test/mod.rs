@@ -17,7 +17,7 @@ use tina_model_files::{Dtype, ModelConfig, ModelError, Result, weights::blocks::
 use tracing::{info, warn};
 
 pub use self::checks::CheckResult;
-use self::miniature::Miniature;
+use self::{checks::Check, miniature::Miniature};
 use crate::{
     Device, Gpu, LoadOptions,
     cuda::{CudaModel, GRAPH, GpuSwitches},
@@ -31,7 +31,7 @@ pub struct SelfTestReport {
 }
 
 /// Whether the self-test includes the kernels that only `teacher.top_k` needs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Coverage {
     Common,
     WithTopK,
@@ -77,36 +77,63 @@ fn run_self_test(
     };
     CudaModel::check(config)?;
     let started = Instant::now();
-    let mut miniature = Miniature::like(config)?;
-    let count = match coverage {
-        Coverage::Common => checks::COMMON_CHECKS,
-        Coverage::WithTopK => usize::MAX,
-    };
-    let mut checks = pass_checks(gpu, &miniature, options, count)?;
-    if matches!(options.dtype, Dtype::Blocks(_)) {
-        // Tina quantizes an embedding to 8 bits, but uses a GGUF file's 4 bits as they are. That
-        // needs another kernel, whose errors show in the first check.
-        miniature.embedding_format = Some(BlockFormat::Q4_0);
-        checks.extend(pass_checks(gpu, &miniature, options, 1)?);
-    }
+    let checks = pass_checks(gpu, &suites(config, options, coverage)?, options)?;
     let seconds = started.elapsed().as_secs_f64();
     Ok(SelfTestReport { checks, seconds })
 }
 
-/// Runs the first `count` checks, and falls back until they pass.
+/// Checks that run on the same miniature model.
+struct Suite {
+    miniature: Miniature,
+    checks: Vec<Check>,
+}
+
+fn suites(config: &ModelConfig, options: &LoadOptions, coverage: Coverage) -> Result<Vec<Suite>> {
+    let mut common = Suite {
+        miniature: Miniature::like(config)?,
+        checks: checks::INFERENCE.to_vec(),
+    };
+    if options.train {
+        common.checks.extend(checks::TRAINING);
+    }
+    let mut suites = vec![common];
+
+    if options.train && coverage == Coverage::WithTopK {
+        suites.push(Suite {
+            miniature: Miniature::with_large_vocabulary(config)?,
+            checks: checks::TOP_K.to_vec(),
+        });
+    }
+    if matches!(options.dtype, Dtype::Blocks(_)) {
+        // Tina quantizes an embedding to 8 bits, but uses a GGUF file's 4 bits as they are. That
+        // needs another kernel, whose errors show in the first check.
+        let mut miniature = Miniature::like(config)?;
+        miniature.embedding_format = Some(BlockFormat::Q4_0);
+        suites.push(Suite {
+            miniature,
+            checks: vec![checks::PREFILL],
+        });
+    }
+    Ok(suites)
+}
+
+/// Runs all checks, and falls back until they pass. A fallback changes every kernel, so the checks then
+/// start again.
 fn pass_checks(
     gpu: &Arc<Gpu>,
-    miniature: &Miniature,
+    suites: &[Suite],
     options: &LoadOptions,
-    count: usize,
 ) -> Result<Vec<CheckResult>> {
-    loop {
-        let checks = checks::run(gpu, miniature, options, count)?;
-        let Some(failed) = checks.last().filter(|check| !check.has_passed()) else {
-            return Ok(checks);
+    let mut results = Vec::new();
+    let mut remaining = suites.iter();
+    while let Some(suite) = remaining.next() {
+        results.extend(checks::run(gpu, &suite.miniature, options, &suite.checks)?);
+        let Some(failed) = results.last().filter(|check| !check.has_passed()) else {
+            continue;
         };
+
         let Some(fallback) = fall_back(gpu, failed)? else {
-            let suspects = suspects::describe(gpu, miniature, options, &checks)?;
+            let suspects = suspects::describe(gpu, suite, options, &results)?;
             return Err(ModelError::WrongResults(format!(
                 "cuda:{} fails its self-test: {failed}. {suspects}",
                 gpu.ordinal()
@@ -115,7 +142,10 @@ fn pass_checks(
         let warning = format!("the GPU failed its self-test ({failed}), so it now uses {fallback}");
         warn!("{warning}");
         gpu.add_warning(warning);
+        results.clear();
+        remaining = suites.iter();
     }
+    Ok(results)
 }
 
 /// Makes the GPU use the next more conservative way to run kernels, and describes that way. Returns

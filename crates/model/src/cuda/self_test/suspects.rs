@@ -8,8 +8,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use tina_model_files::{LoraModule, Result};
 
 use super::{
+    Suite,
     checks::{self, CheckResult},
-    miniature::Miniature,
 };
 use crate::{
     Gpu, LoadOptions,
@@ -54,16 +54,16 @@ fn parts_of(kernel: &str) -> &'static [Part] {
     }
 }
 
-/// Describes the likely cause of the failure of the last check in `results`.
+/// Describes the likely cause of the failure of the last check in `results`, which is one of `suite`.
 pub(super) fn describe(
     gpu: &Arc<Gpu>,
-    miniature: &Miniature,
+    suite: &Suite,
     options: &LoadOptions,
     results: &[CheckResult],
 ) -> Result<String> {
     let parts = match results.last() {
-        Some(failed) if failed.is_about_sampling() => vec![Part::Sampling],
-        _ => locate(gpu, miniature, options, results.len())?,
+        Some(failed) if !failed.is_about_sampling() => locate(gpu, suite, options, failed)?,
+        _ => vec![Part::Sampling],
     };
     let names: Vec<String> = suspects(results, &parts)
         .iter()
@@ -78,20 +78,25 @@ pub(super) fn describe(
     })
 }
 
-/// Repeats the first `count` checks with parts of the layers switched off, and returns the parts
+/// Repeats the checks up to `failed` with parts of the layers switched off, and returns the parts
 /// that the error can come from.
 fn locate(
     gpu: &Arc<Gpu>,
-    miniature: &Miniature,
+    suite: &Suite,
     options: &LoadOptions,
-    count: usize,
+    failed: &CheckResult,
 ) -> Result<Vec<Part>> {
+    let earlier = suite
+        .checks
+        .iter()
+        .take_while(|check| check.name() != failed.name);
+    let checks = &suite.checks[..=earlier.count()];
     let trials: [(&[LoraModule], Part); 2] = [
         (&[LoraModule::O, LoraModule::Down], Part::Trunk),
         (&[LoraModule::O], Part::Mlp),
     ];
     for (muted, part) in trials {
-        let repeated = checks::run(gpu, &miniature.without(muted)?, options, count)?;
+        let repeated = checks::run(gpu, &suite.miniature.without(muted)?, options, checks)?;
         match repeated.last() {
             // NaN times zero is still NaN, so no part can be switched off.
             Some(check) if check.error.is_nan() => {
