@@ -50,7 +50,7 @@ def score(experiment: Experiment, completions: list[Completion], limit: int, set
     for one in completions:
         start = one.text.encode()[: sum(sizes[token] for token in one.tokens[:limit])].decode(errors="ignore")
         is_truncated = len(one.tokens) > limit
-        line = {"prompt": one.prompt, "completion": start, "gold": one.reference, "truncated": is_truncated}
+        line = {"prompt": one.prompt, "completion": start, "reference": one.reference, "truncated": is_truncated}
         lines.append(json.dumps(line))
     command = [str(experiment.tina), "reward", str(EXAMPLES / CONFIG), *settings]
     scored = subprocess.run(command, input="\n".join(lines), check=True, stdout=subprocess.PIPE, text=True)

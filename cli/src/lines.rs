@@ -13,6 +13,9 @@ use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use crate::Failure;
 
+const REFERENCE: &str = "reference";
+const OLDER_REFERENCE: &str = "gold";
+
 /// Opens a file, or standard input if `path` is `None`, and decodes it to UTF-8.
 pub(crate) fn open(path: Option<&Path>) -> Result<Text, Failure> {
     let name = path.map_or("standard input".to_owned(), |path| {
@@ -45,6 +48,10 @@ pub(crate) enum LineError {
     },
     #[error("{name:?} must be a list of token ids, such as [1, 2]")]
     NotTokenIds { name: String },
+    #[error(
+        "{OLDER_REFERENCE:?} is the older name of {REFERENCE:?}, and they differ; remove one of them"
+    )]
+    DifferentReferences,
 }
 
 /// The fields of one JSON line. A null field is treated as missing.
@@ -68,7 +75,8 @@ impl Line {
         // Groups are numbered within their step.
         self.0
             .insert("group".to_owned(), format!("{step}/{group}").into());
-        self.0.entry("gold").or_insert(reference);
+        // Reward programs get the line as their row, and may read the older name.
+        self.0.entry(OLDER_REFERENCE).or_insert(reference);
         self.0.entry("tokens").or_insert(tokens);
         self
     }
@@ -105,15 +113,31 @@ impl Line {
             .ok_or_else(|| self.wrong("completion", "the text to score"))
     }
 
-    /// Reads the reference answer from the `gold` field. A list means that any of its items is
-    /// correct.
+    /// Whether the line gives a reference answer. A line is also a dataset row, whose `reference` may be
+    /// something else.
+    pub(crate) fn has_reference(&self) -> bool {
+        self.get(OLDER_REFERENCE).is_some() || self.reference_in(REFERENCE).is_ok()
+    }
+
+    /// Reads the reference answer, under either name. A list means that any of its items is correct.
     pub(crate) fn reference(&self) -> Result<ReferenceAnswer, LineError> {
-        let answers = match self.0.get("gold") {
+        if self.get(OLDER_REFERENCE).is_none() {
+            return self.reference_in(REFERENCE);
+        }
+        let older = self.reference_in(OLDER_REFERENCE)?;
+        if self.get(REFERENCE).is_some() && self.reference_in(REFERENCE)?.text() != older.text() {
+            return Err(LineError::DifferentReferences);
+        }
+        Ok(older)
+    }
+
+    fn reference_in(&self, name: &str) -> Result<ReferenceAnswer, LineError> {
+        let answers = match self.0.get(name) {
             Some(Value::String(text)) => return Ok(ReferenceAnswer::read(text)),
             value => value.and_then(answers),
         };
         let wanted = "the reference answer as text or a number, or a list of them";
-        let answers = answers.ok_or_else(|| self.wrong("gold", wanted))?;
+        let answers = answers.ok_or_else(|| self.wrong(name, wanted))?;
         Ok(ReferenceAnswer::any_of(&answers, CommaStyle::Unknown))
     }
 
@@ -162,14 +186,18 @@ mod tests {
 
     #[test]
     fn fields_are_read_as_programs_write_them() {
-        let read =
-            line(r#"{"gold": ["NYC", 7], "tokens": 9.0, "ids": [1.0, "2"], "truncated": null}"#);
+        let read = line(
+            r#"{"reference": ["NYC", 7], "tokens": 9.0, "ids": [1.0, "2"], "truncated": null}"#,
+        );
         assert_eq!(read.reference().unwrap().text(), r#"["NYC","7"]"#);
         assert_eq!(read.count("tokens").unwrap(), Some(9));
         assert_eq!(read.token_ids("ids").unwrap(), Some(vec![1, 2]));
         assert!(!read.flag("truncated").unwrap());
         assert_eq!(
-            line("\u{feff}{\"gold\": true}").reference().unwrap().text(),
+            line("\u{feff}{\"reference\": true}")
+                .reference()
+                .unwrap()
+                .text(),
             "true"
         );
         assert!(Line::read(b" \r\n").unwrap().is_none());
@@ -179,10 +207,10 @@ mod tests {
     fn a_message_names_the_field_and_what_it_should_be() {
         for (text, word) in [
             (
-                r#"{"gold": null}"#,
-                "\"gold\" is null; it must be the reference answer",
+                r#"{"reference": null}"#,
+                "\"reference\" is null; it must be the reference answer",
             ),
-            (r#"{"answer": 1}"#, "missing field \"gold\""),
+            (r#"{"answer": 1}"#, "missing field \"reference\""),
         ] {
             let error = line(text).reference().unwrap_err().to_string();
             assert!(error.contains(word), "{error}");
@@ -196,7 +224,7 @@ mod tests {
             "{error}"
         );
         assert!(
-            Line::read(b"{\"gold\": \"caf\xe9\"}")
+            Line::read(b"{\"reference\": \"caf\xe9\"}")
                 .unwrap_err()
                 .to_string()
                 .contains("UTF-8")

@@ -1,7 +1,7 @@
 """A reward for questions that are answered with SQL: 1 if the completion's query gives the rows of the right one.
 
-The field `context` (or `schema`) of a problem's row has the statements that create its tables, and `gold` is the right
-query. Both queries run with SQLite, in memory. Tables that the statements leave empty get made-up rows, with values that the
+The field `context` (or `schema`) of a problem's row has the statements that create its tables, and `reference` is the
+right query. Both queries run with SQLite, in memory. Tables that the statements leave empty get made-up rows, with values that the
 right query compares with. The order of the rows counts where the right query has ORDER BY.
 """
 
@@ -68,12 +68,12 @@ def score(ask: dict[str, Any]) -> tuple[float | None, str]:
         return None, "the row has no tables"
     said = ask["completion"].rpartition("</think>")[2]
     query = (FENCED.findall(said) or [said])[-1].strip().strip("`")
-    is_ordered = re.search(r"\border\s+by\b", ask["gold"], re.IGNORECASE)
+    is_ordered = re.search(r"\border\s+by\b", ask["reference"], re.IGNORECASE)
     found = False
     for seed in range(DATABASES):
         try:
-            connection = database(statements, ask["gold"], seed)
-            right = result(connection, ask["gold"])
+            connection = database(statements, ask["reference"], seed)
+            right = result(connection, ask["reference"])
         except (sqlite3.Error, sqlite3.Warning) as error:
             return None, f"the right query fails: {error}"
         try:

@@ -85,7 +85,7 @@ def _score(
     for at, completion in enumerate(completions):
         line: dict[str, Any] = {"completion": completion if isinstance(completion, str) else completion[0]["content"]}
         if solutions is not None:
-            line["gold"] = solutions[at]
+            line["reference"] = solutions[at]
         if completion_ids is not None:
             line["tokens"] = completion_ids[at]
         lines.append(line)

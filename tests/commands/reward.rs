@@ -31,10 +31,10 @@ fn a_file_is_scored_group_by_group() {
         CONFIG,
         &[],
         r#"{"completion": "so 7", "gold": 7, "tokens": 10}
-{"completion": "so 7", "gold": "7", "tokens": [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]}
+{"completion": "so 7", "reference": "7", "tokens": [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]}
 
 {"completion": "so 8", "gold": "blue", "tokens": 3, "group": "b"}
-{"completion": "so 9", "gold": 9, "tokens": 30, "group": 1}
+{"completion": "so 9", "reference": 9, "gold": "9", "tokens": 30, "group": 1}
 {"completion": "so 8", "gold": 9, "tokens": 20, "group": 1}
 "#,
     ));
@@ -53,6 +53,18 @@ fn a_file_is_scored_group_by_group() {
     assert!(
         why.is_some_and(|why| why.contains("not a number")),
         "{why:?}"
+    );
+}
+
+#[test]
+fn a_line_with_two_different_references_is_refused() {
+    let line = r#"{"completion": "so 7", "reference": 7, "gold": 8, "tokens": 2}"#;
+    let output = reward(CONFIG, &[], line);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(
+        error.contains("line 1") && error.contains("they differ"),
+        "{error}"
     );
 }
 

@@ -9,14 +9,24 @@ const TOLD: [(&str, &[&str]); 2] = [
     ("token --role", &["learner", "operator", "reader", "worker"]),
 ];
 
-/// The older spellings of flags, which `--help` omits, as it would list them.
-const OLDER_FLAGS: [(&str, &str); 6] = [
-    ("export", "--force"),
-    ("export", "--to <DIR|FILE.gguf>"),
-    ("logprobs", "--run <DIR>"),
-    ("reward", "--fetch"),
-    ("sample", "--run <DIR>"),
-    ("tinker", "--folder <DIR>"),
+/// The older spellings of flags, which `--help` omits, as it would list them, and with a valid value.
+const OLDER_FLAGS: [(&str, &str, &str); 16] = [
+    ("export", "--force", ""),
+    ("export", "--to <DIR|FILE.gguf>", "out"),
+    ("init", "--writer <URL>", "url"),
+    ("init", "--writer-key-env <VARIABLE>", "KEY"),
+    ("init", "--writer-max-tokens <TOKENS>", "1"),
+    ("init", "--writer-model <NAME>", "name"),
+    ("init", "--writer-out <FILE>", "file"),
+    ("init", "--writer-price <INPUT,OUTPUT>", "1,2"),
+    ("init", "--writer-rows <N>", "1"),
+    ("init", "--writer-slots <N>", "1"),
+    ("init", "--writer-timeout <SECONDS>", "1"),
+    ("logprobs", "--run <DIR>", "run"),
+    ("reward", "--fetch", ""),
+    ("sample", "--run <DIR>", "run"),
+    ("serve", "--ask-as-trained <single|every|never>", "never"),
+    ("tinker", "--folder <DIR>", "folder"),
 ];
 
 /// Runs `tina` with these arguments. Returns its stdout, or `None` if the command fails.
@@ -44,9 +54,10 @@ fn commands_and_flags_stay() {
         }
     }
 
-    for (command, flag) in OLDER_FLAGS {
-        let line = format!("{command} {flag} --help");
-        if output(&Vec::from_iter(line.split(' '))).is_some() {
+    for (command, flag, value) in OLDER_FLAGS {
+        let name = flag.split(' ').next().unwrap_or(flag);
+        let line = format!("{command} {name} {value} --help");
+        if output(&Vec::from_iter(line.split_whitespace())).is_some() {
             add_flag(&mut command_line, &[command], flag);
         }
     }

@@ -1,4 +1,4 @@
-//! Tests synthetic data generation (`tina init --writer`) and `tina eval --against` with a mock of
+//! Tests synthetic data generation (`tina init --generator`) and `tina eval --against` with a mock of
 //! a large model.
 
 use std::{
@@ -32,15 +32,15 @@ fn run(bench: &Bench, arguments: &[&str]) -> Ended {
 fn init(bench: &Bench, file: &str, url: &str, more: &[&str]) -> Ended {
     fs::write(bench.path("tools.json"), TOOLS).unwrap();
     let model = ["init", file, "--model", "model", "--overwrite"];
-    let writer = [
-        "--writer",
+    let generator = [
+        "--generator",
         url,
-        "--writer-rows",
+        "--generator-rows",
         "20",
-        "--writer-out",
+        "--generator-out",
         "new.jsonl",
     ];
-    run(bench, &[&model[..], &writer, more].concat())
+    run(bench, &[&model[..], &generator, more].concat())
 }
 
 fn rows(bench: &Bench) -> Vec<Value> {
@@ -92,7 +92,7 @@ fn a_tool_list_becomes_validated_examples_and_no_request_is_paid_twice() {
             Err(_) => (402, "Pay first.".to_owned()),
         }
     });
-    let price = ["--writer-price", "1,10", "--writer-slots", "1"];
+    let price = ["--generator-price", "1,10", "--generator-slots", "1"];
     let first = init(&bench, "tools.json", &server.url, &price);
     assert_eq!(first.status, Some(1), "{}", first.stdout);
     assert!(first.stderr.contains("no credit left"), "{}", first.stderr);
@@ -203,21 +203,23 @@ fn a_useless_data_generator_is_abandoned_with_the_reason() {
     // This port accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
-    let ended = init(&bench, "tools.json", &url, &["--writer-timeout", "1"]);
+    let ended = init(&bench, "tools.json", &url, &["--generator-timeout", "1"]);
     assert!(
         ended.stderr.contains("the request timed out"),
         "{}",
         ended.stderr
     );
 
-    let foreign = run(&bench, &["init", "tools.json", "--writer", &nonsense.url]);
+    // The older names of the flags still work.
+    let older = ["--writer", &nonsense.url, "--writer-rows", "20"];
+    let foreign = run(&bench, &[&["init", "tools.json"][..], &older].concat());
     assert!(
         foreign.stderr.contains("problems.jsonl exists"),
         "{}",
         foreign.stderr
     );
     let alone = run(&bench, &["init", "tools.json"]);
-    assert!(alone.stderr.contains("--writer URL"), "{}", alone.stderr);
+    assert!(alone.stderr.contains("--generator URL"), "{}", alone.stderr);
 }
 
 #[test]
@@ -233,7 +235,14 @@ fn a_server_that_answered_nonsense_is_asked_again_once_it_is_mended() {
                 Err(_) => (200, "Once upon a time {".to_owned()),
             }
         });
-        let start = || init(&bench, "tools.json", &server.url, &["--writer-slots", "1"]);
+        let start = || {
+            init(
+                &bench,
+                "tools.json",
+                &server.url,
+                &["--generator-slots", "1"],
+            )
+        };
         let first = start();
         assert!(
             first.stderr.contains("begins \"Once upon a time"),
@@ -358,7 +367,7 @@ fn a_generator_whose_replies_are_cut_off_names_the_limit() {
     let server = Judge::start(|_| (200, TRUNCATED.to_owned()));
     let ended = init(&Bench::new(), "tools.json", &server.url, &[]);
     assert!(
-        ended.stdout.contains("--writer-max-tokens"),
+        ended.stdout.contains("--generator-max-tokens"),
         "{}",
         ended.stdout
     );

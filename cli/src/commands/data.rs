@@ -78,8 +78,9 @@ pub(super) struct RenderedPrompt {
     /// The prompt decoded from its tokens, including special tokens.
     prompt: String,
     tokens: usize,
-    #[serde(rename = "gold")]
     reference: String,
+    /// The same under its older name, which programs may read.
+    gold: String,
     /// The length in bytes of the leading lines (such as a tool list) that this prompt has in
     /// common with the first prompt.
     #[serde(skip)]
@@ -163,6 +164,7 @@ pub(super) fn first_prompts(
                 prompt: text,
                 tokens: prompt.tokens.len(),
                 reference: prompt.reference.text().to_owned(),
+                gold: prompt.reference.text().to_owned(),
             });
         }
     }

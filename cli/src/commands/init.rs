@@ -90,7 +90,7 @@ pub(crate) struct Args {
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
-    writer: synthetic::WriterArgs,
+    generator: synthetic::GeneratorArgs,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -132,8 +132,8 @@ impl Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    let source: Source = match &args.writer.writer {
-        Some(_) => args.writer.writer_out.display().to_string().parse()?,
+    let source: Source = match &args.generator.generator {
+        Some(_) => args.generator.generator_out.display().to_string().parse()?,
         None => args.problems.parse()?,
     };
     let out = match &args.out {
@@ -147,13 +147,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         return Err(message.into());
     }
 
-    // An unusable teacher is refused before a large dataset is read, or a writer is paid.
+    // An unusable teacher is refused before a large dataset is read, or a generator is paid.
     let teacher = teacher::open(args)?.map(Arc::new);
-    match &args.writer.writer {
+    match &args.generator.generator {
         Some(url) => write_config(&synthetic::write(args, url)?, teacher, source.name(), &out),
         None if synthetic::tools_in(&args.problems).is_some() => Err(format!(
-            "{0} is a tool list without example requests. To generate some with a larger model: tina init {0} --writer URL \
-             --writer-model NAME. If you have requests: tina init REQUESTS --tools {0}",
+            "{0} is a tool list without example requests. To generate some with a larger model: tina init {0} --generator URL \
+             --generator-model NAME. If you have requests: tina init REQUESTS --tools {0}",
             args.problems
         )
         .into()),

@@ -24,8 +24,8 @@ use crate::{Failure, arguments, lines};
 /// Score completions with a config's rewards, without a run: reads JSON lines, prints each reward's
 /// value
 ///
-/// Reads one {"completion": "...", "gold": "..."} per line from standard input, where "gold" is the
-/// reference answer. Optional fields: "prompt" (the full text), "tokens" (their number, or the
+/// Reads one {"completion": "...", "reference": "..."} per line from standard input, where "reference"
+/// is the reference answer. Optional fields: "prompt" (the full text), "tokens" (their number, or the
 /// token ids), "truncated" (true if it hit the token limit), "row" (the dataset row, for reward
 /// programs; default: the whole line), and "group". Lines with the same "group" are completions of
 /// one prompt, for rewards that compare them; without it, consecutive lines with the same reference
@@ -157,7 +157,7 @@ impl InputCompletion {
                 None => line.count("tokens")?,
             },
             tokens,
-            reference: if needs_reference || line.get("gold").is_some() {
+            reference: if needs_reference || line.has_reference() {
                 line.reference()?
             } else {
                 ReferenceAnswer::default()

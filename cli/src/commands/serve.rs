@@ -51,11 +51,12 @@ pub(crate) struct Args {
     /// that already match it are not changed
     #[arg(
         long,
+        alias = "ask-as-trained",
         value_enum,
         value_name = "single|every|never",
         default_value = "single"
     )]
-    ask_as_trained: TemplateMode,
+    training_prompt: TemplateMode,
     /// Log all conversations to RUN/conversations.jsonl. By default, only those that get feedback
     /// are kept
     #[arg(long)]
@@ -189,7 +190,7 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
     let loader = RunLoader {
         model: args.model.clone(),
         default_adapter: args.adapter,
-        template_mode: args.ask_as_trained,
+        template_mode: args.training_prompt,
         keeps_conversations: args.keep_conversations,
         compute: compute.clone(),
     };

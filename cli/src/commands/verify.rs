@@ -19,9 +19,9 @@ const BATCH: usize = 1024;
 
 /// Check whether completions match their reference answers
 ///
-/// Reads JSON lines {"gold": ..., "completion": ...}.
+/// Reads JSON lines {"reference": ..., "completion": ...}.
 /// Prints one line per input line, in the same order: {"verdict": true, false or null (unscored),
-/// "gold" (how the reference answer was parsed), "answer" (extracted from the completion),
+/// "reference" (how the reference answer was parsed), "answer" (extracted from the completion),
 /// "reason"}. If the line has a "question", text that was merely copied from it doesn't count as an
 /// answer. For an invalid line, it prints {"line", "error"}, and fails at the end. Other fields are
 /// ignored.
@@ -109,9 +109,12 @@ fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
             &reference,
             &ParsedReply::without_template(&completion, &question),
         );
+        let kind = reference.kind().to_string();
         Ok(Some(json!({
             "verdict": verification.outcome.is_correct(),
-            "gold": reference.kind().to_string(),
+            "reference": kind,
+            // Programs may still read this older name.
+            "gold": kind,
             "answer": verification.answer,
             "reason": verification.outcome.reason(),
         })))
@@ -133,22 +136,38 @@ mod tests {
 
     #[test]
     fn an_input_line_is_verified_against_its_reference_answer() {
-        let judged = replied(r#"{"id": 1, "gold": "\\frac{1}{2}", "completion": "\\boxed{0.5}"}"#);
+        let judged =
+            replied(r#"{"id": 1, "reference": "\\frac{1}{2}", "completion": "\\boxed{0.5}"}"#);
         assert_eq!(judged["verdict"], true);
-        assert_eq!(judged["gold"], "number");
+        assert_eq!(judged["reference"], "number");
         assert_eq!(judged["answer"], "0.5");
         assert_eq!(judged["reason"], serde_json::Value::Null);
-        let judged = replied(r#"{"gold": 2, "completion": "I do not know."}"#);
+        let judged = replied(r#"{"reference": 2, "completion": "I do not know."}"#);
         assert_eq!(judged["verdict"], false);
         assert_eq!(judged["reason"], "no answer found");
         let copied =
-            r#"{"gold": 42, "completion": "\\boxed{17+25}", "question": "What is 17 + 25?"}"#;
+            r#"{"reference": 42, "completion": "\\boxed{17+25}", "question": "What is 17 + 25?"}"#;
         assert_eq!(replied(copied)["verdict"], false);
     }
 
     #[test]
+    fn the_older_name_of_the_reference_works_unless_the_two_differ() {
+        for fields in [
+            r#""gold": 2"#,
+            r#""gold": "2", "reference": 2"#,
+            r#""gold": null, "reference": 2"#,
+        ] {
+            let judged = replied(&format!(r#"{{{fields}, "completion": "It is 2."}}"#));
+            assert_eq!(judged["verdict"], true, "{fields}");
+            assert_eq!([&judged["reference"], &judged["gold"]], ["number"; 2]);
+        }
+        let unread = replied(r#"{"gold": 2, "reference": 3, "completion": "It is 2."}"#);
+        assert!(unread["error"].as_str().unwrap().contains("they differ"));
+    }
+
+    #[test]
     fn a_bad_line_is_named_and_an_empty_one_passed_over() {
-        let unread = replied(r#"{"gold": "1"}"#);
+        let unread = replied(r#"{"reference": "1"}"#);
         assert_eq!(unread["line"], 7);
         assert!(unread["error"].as_str().unwrap().contains("completion"));
         assert_eq!(replied(" \n"), serde_json::Value::Null);

@@ -34,8 +34,9 @@ pub(crate) struct ExampleResults {
 struct ExampleHistory {
     name: String,
     question: String,
-    #[serde(rename = "gold")]
     reference: String,
+    /// The same under its older name, which programs may read.
+    gold: String,
     /// The example's accuracy in each evaluation. Null means that the evaluation didn't include it.
     right: Vec<Option<f64>>,
     /// The same under the run's measure. Null also means that no completion was scored.
@@ -71,6 +72,7 @@ pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, Dashboard
                     name: prompt.example_id,
                     question,
                     reference: display_reference(&prompt.reference).into_owned(),
+                    gold: display_reference(&prompt.reference).into_owned(),
                     right: vec![None; all.steps.len()],
                     scores: vec![None; all.steps.len()],
                 });

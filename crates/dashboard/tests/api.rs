@@ -71,6 +71,7 @@ async fn a_run_is_reported_with_its_metrics() {
     assert_eq!(problems["steps"], serde_json::json!([0, 50, 100]));
     assert_eq!(problems["change"]["value"], 0.25);
     let first = &problems["problems"][0];
+    assert_eq!(first["reference"], first["gold"]);
     assert_eq!(
         (&first["question"], &first["gold"]),
         (&"What is 0 + 5?".into(), &"5".into())

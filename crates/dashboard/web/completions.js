@@ -116,7 +116,7 @@ function section(run, group, shown) {
       'header',
       {},
       el('h3', {}, folded(group.question)),
-      !isTask && (group.gold !== '' || !run.is_pure_distillation) && el('span', {}, 'reference answer: ', el('b', {}, group.gold)),
+      !isTask && (group.reference !== '' || !run.is_pure_distillation) && el('span', {}, 'reference answer: ', el('b', {}, group.reference)),
       el('span', { class: 'soft' }, results.filter(Boolean).join(', ')),
       toggle,
     ),

@@ -23,7 +23,7 @@ async function problems(root, run) {
     hard: ['hardest first', (problem) => meanOf(problem.scores.map((score) => score ?? range[0]))],
   };
   // The tasks of an environment have none.
-  const haveAnswers = problems.some((problem) => problem.gold);
+  const haveAnswers = problems.some((problem) => problem.reference);
   const body = el('tbody');
   const draw = () => {
     const order = orders[beforeAndAfter.order][1];
@@ -62,7 +62,7 @@ function row(run, steps, problem, ends, { haveAnswers, scale }) {
     'tr',
     {},
     el('td', {}, el('button', { class: 'link question problem', 'aria-expanded': 'false', onclick: toggle }, problem.question)),
-    haveAnswers && el('td', {}, problem.gold),
+    haveAnswers && el('td', {}, problem.reference),
     el('td', {}, strip(steps, problem.scores, scale)),
     ends.map((score) => el('td', { class: 'number' }, score == null ? 'unscored' : scale.format(score))),
   );

@@ -24,7 +24,7 @@ fn rewards(asked: &[(&str, &str)]) -> Vec<Value> {
     let mut input = program.stdin.take().unwrap();
     for (id, (reference, completion)) in asked.iter().enumerate() {
         let row = json!({ "context": TABLE });
-        let ask = json!({ "id": id, "gold": reference, "completion": completion, "row": row });
+        let ask = json!({ "id": id, "reference": reference, "completion": completion, "row": row });
         writeln!(input, "{ask}").unwrap();
     }
     drop(input);

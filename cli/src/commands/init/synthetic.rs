@@ -1,4 +1,4 @@
-//! `tina init --writer`: generates a synthetic dataset with a larger model before the config is
+//! `tina init --generator`: generates a synthetic dataset with a larger model before the config is
 //! created.
 
 use std::{
@@ -22,50 +22,80 @@ use crate::{Failure, invocation::same_command};
 /// The options of the synthetic data generator.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Synthetic data generation")]
-pub(super) struct WriterArgs {
+pub(super) struct GeneratorArgs {
     /// URL of an OpenAI-compatible API whose model generates the examples, e.g.
     /// http://127.0.0.1:11434/v1. DATASET is then a tool list, or a few seed examples
-    #[arg(long, value_name = "URL")]
-    pub(super) writer: Option<String>,
+    #[arg(long, alias = "writer", value_name = "URL")]
+    pub(super) generator: Option<String>,
     /// Model name, if the API serves several
-    #[arg(long, value_name = "NAME", requires = "writer")]
-    writer_model: Option<String>,
+    #[arg(
+        long,
+        alias = "writer-model",
+        value_name = "NAME",
+        requires = "generator"
+    )]
+    generator_model: Option<String>,
     /// Environment variable that holds the API key
-    #[arg(long, value_name = "VARIABLE", requires = "writer")]
-    writer_key_env: Option<String>,
+    #[arg(
+        long,
+        alias = "writer-key-env",
+        value_name = "VARIABLE",
+        requires = "generator"
+    )]
+    generator_key_env: Option<String>,
     /// Price in dollars per million input and output tokens, e.g. 0.15,0.6
-    #[arg(long, value_name = "INPUT,OUTPUT", requires = "writer")]
-    writer_price: Option<Price>,
+    #[arg(
+        long,
+        alias = "writer-price",
+        value_name = "INPUT,OUTPUT",
+        requires = "generator"
+    )]
+    generator_price: Option<Price>,
     /// Number of examples to generate
-    #[arg(long, value_name = "N", default_value = "1000", requires = "writer")]
-    writer_rows: NonZeroUsize,
+    #[arg(
+        long,
+        alias = "writer-rows",
+        value_name = "N",
+        default_value = "1000",
+        requires = "generator"
+    )]
+    generator_rows: NonZeroUsize,
     /// Output file for the examples. Running the same command again resumes it
     #[arg(
         long,
+        alias = "writer-out",
         value_name = "FILE",
         default_value = "problems.jsonl",
-        requires = "writer"
+        requires = "generator"
     )]
-    pub(super) writer_out: PathBuf,
+    pub(super) generator_out: PathBuf,
     /// Number of concurrent requests
-    #[arg(long, value_name = "N", default_value = "8", requires = "writer")]
-    writer_slots: NonZeroUsize,
+    #[arg(
+        long,
+        alias = "writer-slots",
+        value_name = "N",
+        default_value = "8",
+        requires = "generator"
+    )]
+    generator_slots: NonZeroUsize,
     /// Maximum length of a response, including reasoning tokens
     #[arg(
         long,
+        alias = "writer-max-tokens",
         value_name = "TOKENS",
         default_value_t = 2048,
-        requires = "writer"
+        requires = "generator"
     )]
-    writer_max_tokens: u32,
+    generator_max_tokens: u32,
     /// Timeout of a request, including retries
     #[arg(
         long,
+        alias = "writer-timeout",
         value_name = "SECONDS",
         default_value_t = 300,
-        requires = "writer"
+        requires = "generator"
     )]
-    writer_timeout: u32,
+    generator_timeout: u32,
 }
 
 /// Parses a file as a list of tool definitions, or returns `None` if it isn't one. At least one
@@ -84,7 +114,7 @@ pub(super) fn tools_in(file: &str) -> Option<ToolList> {
 
 /// Generates the dataset, and returns the arguments for creating its config.
 pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
-    let own = &args.writer;
+    let own = &args.generator;
     let (task, tools) = match tools_in(&args.problems) {
         Some(tools) => (
             GenerationTask::from_tools(tools),
@@ -93,26 +123,29 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         None => (task_from_rows(args)?, args.tools.clone()),
     };
     let [question, answer] = task.fields().map(|field| Some(field.to_owned()));
-    let (model, key_env) = (own.writer_model.as_deref(), own.writer_key_env.as_deref());
+    let (model, key_env) = (
+        own.generator_model.as_deref(),
+        own.generator_key_env.as_deref(),
+    );
     let server = OpenAiServer::new(url, model, key_env)
-        .map_err(|error| format!("--writer-key-env: {error}"))?
-        .with_timeout(Duration::from_secs(own.writer_timeout.into()));
-    let file = &own.writer_out;
-    let (rows, slots) = (own.writer_rows.get(), own.writer_slots.get());
-    let writer =
-        SyntheticDataGenerator::open(task, server, file, rows, slots, own.writer_max_tokens)?;
+        .map_err(|error| format!("--generator-key-env: {error}"))?
+        .with_timeout(Duration::from_secs(own.generator_timeout.into()));
+    let file = &own.generator_out;
+    let (rows, slots) = (own.generator_rows.get(), own.generator_slots.get());
+    let generator =
+        SyntheticDataGenerator::open(task, server, file, rows, slots, own.generator_max_tokens)?;
     let cost = |input: u64, output: u64| {
-        let usd = own.writer_price.map(|price| price.usd(input, output));
+        let usd = own.generator_price.map(|price| price.usd(input, output));
         let usd = words::cost(", ", usd.unwrap_or(0.0));
         format!("{input} input tokens and {output} output tokens{usd}")
     };
-    let (input, output) = writer.estimate();
+    let (input, output) = generator.estimate();
     println!(
         "Generating {rows} examples in {}: about {}",
         file.display(),
         cost(input, output)
     );
-    let report = writer.run(|kept| println!("{kept} of {rows}"));
+    let report = generator.run(|kept| println!("{kept} of {rows}"));
     println!(
         "{} has {} generated examples. Usage: {}",
         file.display(),
@@ -165,7 +198,7 @@ fn task_from_rows(args: &Args) -> Result<GenerationTask, Failure> {
 fn stopped(failure: &str, file: &Path) -> String {
     format!(
         "data generation stopped: {failure}. The examples so far are kept, and the responses are cached in {}. \
-             To resume, run the same command (the --writer options may change):\n  {}",
+             To resume, run the same command (the --generator options may change):\n  {}",
         SyntheticDataGenerator::state_dir(file).display(),
         same_command()
     )

@@ -59,7 +59,7 @@ impl RejectionReason {
             Self::Duplicate => "were duplicates",
             Self::Inconsistent => "got a different answer when the generator was prompted again",
             Self::Truncated => {
-                "replies were cut off at the token limit (raise --writer-max-tokens)"
+                "replies were cut off at the token limit (raise --generator-max-tokens)"
             }
             Self::Flagged => "requests were refused by the provider's moderation",
         }

@@ -51,7 +51,7 @@ fn explain(error: &ServerError) -> &'static str {
 pub enum GenerationError {
     #[error(
         "{file} exists, but the generator's state in {state} doesn't; delete the file, or choose \
-         another with --writer-out"
+         another with --generator-out"
     )]
     ForeignFile { file: PathBuf, state: PathBuf },
     #[error("too few of the generated examples are usable{}", quote(.last_unusable.as_deref()))]

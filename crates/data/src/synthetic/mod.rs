@@ -1,4 +1,4 @@
-//! Synthetic data generation for `tina init --writer`. A larger teacher model generates training
+//! Synthetic data generation for `tina init --generator`. A larger teacher model generates training
 //! examples from tool definitions or a few seed rows, for distillation into the fine-tuned model.
 //!
 //! - [`GenerationTask`] describes what to generate, and the quota for each function or label. It

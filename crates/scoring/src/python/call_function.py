@@ -161,7 +161,7 @@ def verl_arguments(request: Json, keys: Json) -> Json:
     arguments = {
         "data_source": row.get("data_source"),
         "solution_str": (request["prompt"] if keys["with_prompt"] else "") + request["completion"],
-        "ground_truth": result_after(keys["ground_truth_after"], request["gold"]),
+        "ground_truth": result_after(keys["ground_truth_after"], request["reference"]),
         "extra_info": row,
     }
     reward_model = parsed(row.get("reward_model"))
