@@ -17,17 +17,6 @@ if sys.version_info >= (3, 11):
 else:
     from pip._vendor import tomli as tomllib
 
-# Stored configs keep the older names of these sections and keys.
-DOCUMENTED_NAMES = {
-    "warmup": "sft",
-    "form_field": "constraint_field",
-    "judge": "verifier",
-    "not_judged": "unscored",
-    "page_port": "dashboard_port",
-    "problems": "examples",
-    "ramp_steps": "warmup_steps",
-}
-
 
 @dataclass
 class Completion:
@@ -70,17 +59,11 @@ def parse_value(text: str) -> Any:
         return text
 
 
-def with_documented_names(table: Settings) -> Settings:
-    return {DOCUMENTED_NAMES.get(name, name): value for name, value in table.items()}
-
-
 def read_settings(path: Path) -> Settings:
     settings: Settings = {}
-    for section, table in with_documented_names(tomllib.loads(path.read_text())).items():
+    for section, table in tomllib.loads(path.read_text()).items():
         if isinstance(table, dict):
-            settings |= {f"{section}.{key}": value for key, value in with_documented_names(table).items()}
-        elif section == "reward":
-            settings[section] = [with_documented_names(reward) for reward in table]
+            settings |= {f"{section}.{key}": value for key, value in table.items()}
         else:
             settings[section] = table
     return settings

@@ -1,13 +1,14 @@
 //! Translates between the documented and the older names of sections and keys.
 //!
 //! Every input gets the documented names before it is merged, so the names can be mixed across files and
-//! overrides. Stored configs and JSON keep the older ones, because fingerprints, programs and earlier
-//! releases depend on them. A key declares its new name with `#[renamed_to]`.
+//! overrides. A run's `config.toml` has them too. The configs in a journal, and JSON fields, keep the older
+//! ones, because fingerprints and programs depend on them. A key declares its new name with `#[renamed_to]`.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
 use tina_config_schema::{
     KeyError,
+    toml::{Table, Value},
     tree::{Node, Tree},
 };
 
@@ -67,6 +68,31 @@ impl Spelling {
         }
     }
 
+    /// Renames the sections and keys of a whole config.
+    pub fn table(self, config: Table) -> Table {
+        let mut renamed = Table::new();
+        for (section, mut value) in config {
+            match &mut value {
+                Value::Array(items) => {
+                    for item in items {
+                        self.rename_keys_of(&section, item);
+                    }
+                }
+                keys => self.rename_keys_of(&section, keys),
+            }
+            renamed.insert(self.section(&section).to_owned(), value);
+        }
+        renamed
+    }
+
+    fn rename_keys_of(self, section: &str, value: &mut Value) {
+        if let Value::Table(keys) = value {
+            for (name, value) in std::mem::take(keys) {
+                keys.insert(self.key(section, &name).to_owned(), value);
+            }
+        }
+    }
+
     /// Names below a key, such as those in a reward's `kwargs`, are the user's own and never change.
     fn path(self, path: &str) -> String {
         let mut names: Vec<&str> = path.split('.').collect();
@@ -87,7 +113,7 @@ pub fn documented_key(path: &str) -> String {
     Spelling::Documented.path(path)
 }
 
-/// Spells a dotted path as stored configs do.
+/// Spells a dotted path as the configs in a journal do.
 pub fn stored_key(path: &str) -> String {
     Spelling::Stored.path(path)
 }
@@ -246,6 +272,14 @@ mod tests {
                 "{documented}"
             );
             assert_eq!(RunConfig::from_toml(&stored).unwrap(), config);
+            assert_eq!(
+                RunConfig::from_toml(&config.to_documented_toml()).unwrap(),
+                config
+            );
+            assert_eq!(
+                Ok(Spelling::Stored.table(config.to_table())),
+                stored.parse()
+            );
         }
     }
 

@@ -66,6 +66,7 @@ pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use device_overrides::overrides_with_devices;
 pub use differences::differing_settings;
+pub use distillation::PromptPrefixes;
 use files::ConfigFiles;
 pub use limit::RunLimit;
 pub use live::{UpdateError, live_keys};
@@ -321,15 +322,20 @@ impl RunConfig {
     }
 
     /// Serializes every key that has a value to TOML. Loading the result with [`RunConfig::load`]
-    /// gives the same config.
+    /// gives the same config. Renamed keys have their older names, on which journals depend.
     pub fn to_toml(&self) -> String {
         self.write_toml(Spelling::Stored, |_| None)
     }
 
-    /// Unlike [`RunConfig::to_toml`], this uses the documented names of all sections and keys.
+    /// Returns the text of a run's `config.toml`. Unlike [`RunConfig::to_toml`], this uses the
+    /// documented names of all sections and keys.
+    pub fn to_documented_toml(&self) -> String {
+        self.write_toml(Spelling::Documented, |_| None)
+    }
+
+    /// The table has the documented names of all sections and keys.
     pub fn to_table(&self) -> toml::Table {
-        let text = self.write_toml(Spelling::Documented, |_| None);
-        text.parse().unwrap_or_default()
+        self.to_documented_toml().parse().unwrap_or_default()
     }
 
     /// Writes the config as TOML. `comment` returns the comment, if any, for a key's dotted path.

@@ -192,8 +192,8 @@ impl RunConfig {
 
 fn describe_aliases(text: &mut String) {
     text.push_str(
-        "## Older names\n\nThese names still work in config files, `--set` and `--vary`. A run's stored \
-         config uses them.\n\n| Older name | Name |\n|---|---|\n",
+        "## Older names\n\nThese names still work in config files, `--set` and `--vary`. Some fields of \
+         JSON output keep them.\n\n| Older name | Name |\n|---|---|\n",
     );
     for alias in ALIASES.iter() {
         let [older, name] = [alias.stored, alias.documented].map(|name| match alias.section {

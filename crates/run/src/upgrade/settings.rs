@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use serde::Deserialize;
-use tina_config::{Choices, RunConfig};
+use tina_config::{Choices, RunConfig, Spelling};
 use toml::{Table, Value};
 
 use crate::{
@@ -52,7 +52,9 @@ pub(crate) fn unrecorded_stage(
 /// Returns `config` with the values of `fingerprint`, which has only some of its keys.
 fn with_fingerprint(config: &str, fingerprint: &str) -> String {
     match (config.parse::<Table>(), fingerprint.parse::<Table>()) {
-        (Ok(mut config), Ok(fingerprint)) => {
+        (Ok(config), Ok(fingerprint)) => {
+            // A fingerprint has the older names of keys, and a config must not have both.
+            let mut config = Spelling::Stored.table(config);
             overlay(&mut config, fingerprint);
             config.remove(UNSET);
             config.to_string()
@@ -87,6 +89,18 @@ fn overlay(base: &mut Table, top: Table) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fingerprint_overrides_the_documented_name_of_a_key() {
+        let merged = with_fingerprint(
+            "sft = {steps = 3, warmup_steps = 1}",
+            "warmup.ramp_steps = 2",
+        );
+        assert_eq!(
+            merged.parse::<Table>(),
+            "warmup = {steps = 3, ramp_steps = 2}".parse()
+        );
+    }
 
     #[test]
     fn a_fingerprint_leaves_a_reward_the_keys_that_it_lacks() {
