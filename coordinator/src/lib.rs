@@ -18,7 +18,7 @@ pub mod services;
 mod supervise;
 mod training;
 
-pub use driver::{RunEvent, RunSummary, caller};
+pub use driver::{RunEvent, RunSummary, TeacherKl, caller};
 pub use error::{CoordinatorError, Interruption};
 pub use tina_run::StopRequests;
 pub use training::{CoordinatorOptions, run};

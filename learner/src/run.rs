@@ -224,7 +224,18 @@ impl LearnerRun {
     fn largest_pass(&self) -> PassShape {
         let longest = self.model.settings.max_sequence_tokens;
         // A sequence that exceeds the token budget gets a micro-batch of its own.
-        PassShape::at_most(self.model.pass_tokens().max(longest), longest)
+        self.pass_shape(self.model.pass_tokens().max(longest))
+    }
+
+    /// Returns the worst-case shape of a micro-batch with this many rows.
+    fn pass_shape(&self, rows: usize) -> PassShape {
+        let settings = &self.model.settings;
+        let teacher = settings.train.teacher.as_ref();
+        let top_k = teacher.and_then(|teacher| teacher.section.top_k);
+        PassShape {
+            top_k: top_k.unwrap_or(0) as usize,
+            ..PassShape::at_most(rows, settings.max_sequence_tokens)
+        }
     }
 
     /// Returns the memory estimate for a micro-batch of this shape, and the memory limit for a step.

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use tina_config::{
-    AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, Reload,
-    RewardAggregation, RunConfig, StageSchedule,
+    AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, PromptPrefixes,
+    Reload, RewardAggregation, RunConfig, StageSchedule,
 };
 use tina_model::{BackendNeeds, BatchSizes, Dtype, LoraConfig, ModelSource};
 use tina_proto::v1::RunSpec;
@@ -119,8 +119,10 @@ impl Settings {
         let batch_sizes = config.batch_sizes(spec.max_sequence_tokens as usize);
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
-            teacher.policy_prefix = spec.policy_beginning.clone();
-            teacher.teacher_prefix = spec.teacher_beginning.clone();
+            teacher.prefixes = PromptPrefixes {
+                policy: spec.policy_beginning.clone(),
+                teacher: spec.teacher_beginning.clone(),
+            };
         }
         Ok(Self {
             run_id: spec.run_id.clone(),
@@ -190,8 +192,7 @@ impl TrainSettings {
             sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
-                policy_prefix: Vec::new(),
-                teacher_prefix: Vec::new(),
+                prefixes: PromptPrefixes::default(),
             }),
             memory: learner.memory_mb.map(|mb| mb as usize * 1_000_000),
             probe,

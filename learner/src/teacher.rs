@@ -3,12 +3,13 @@
 //! With `teacher.top_k`, the loss gets the divergence from the teacher's distribution at each position.
 //! Otherwise, the difference between both log-probs of the sampled token is added to its advantage.
 
+mod padding;
 mod server;
 
 use std::{mem, path::Path, sync::Arc};
 
 use tina_base::device::DeviceName;
-use tina_config::TeacherSection;
+use tina_config::{PromptPrefixes, TeacherSection};
 use tina_http_client::openai::OpenAiServer;
 use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, ModelSource};
 use tina_trainer::{
@@ -17,6 +18,7 @@ use tina_trainer::{
     ranks::{AdapterRole, RankAdapter},
 };
 
+use self::padding::TeacherVocabulary;
 use crate::{
     error::{Incompatibility, LearnerError},
     model::LearnerModel,
@@ -35,11 +37,7 @@ const DEFAULT_BETA: f64 = 1.0;
 #[derive(Clone, Debug, PartialEq)]
 pub struct TeacherSettings {
     pub section: TeacherSection,
-    /// The prefix of the policy's prompts that is replaced for the teacher, such as a system
-    /// prompt.
-    pub policy_prefix: Vec<u32>,
-    /// The tokens that replace `policy_prefix` in the teacher's prompts.
-    pub teacher_prefix: Vec<u32>,
+    pub prefixes: PromptPrefixes,
 }
 
 /// The settings of the loss on the teacher's top tokens.
@@ -60,16 +58,6 @@ impl TeacherSettings {
         })
     }
 
-    /// Converts a policy prompt to the teacher's prompt.
-    fn prompt(&self, prompt: &Arc<[u32]>) -> Arc<[u32]> {
-        match prompt.strip_prefix(&*self.policy_prefix) {
-            Some(rest) if !self.teacher_prefix.is_empty() => {
-                [&self.teacher_prefix, rest].concat().into()
-            }
-            _ => prompt.clone(),
-        }
-    }
-
     /// Converts sequences to the teacher's inputs. Sequences that shared a prompt still share it.
     fn sequences(&self, sequences: &[TrainingSequence]) -> Vec<TrainingSequence> {
         let mut policy_prompt = Arc::default();
@@ -78,7 +66,8 @@ impl TeacherSettings {
         for sequence in sequences {
             if !Arc::ptr_eq(&policy_prompt, &sequence.prompt) {
                 policy_prompt = sequence.prompt.clone();
-                teacher_prompt = self.prompt(&policy_prompt);
+                let own = self.prefixes.teacher_prompt(&policy_prompt);
+                teacher_prompt = own.map_or_else(|| policy_prompt.clone(), Arc::from);
             }
             inputs.push(TrainingSequence {
                 prompt: teacher_prompt.clone(),
@@ -121,15 +110,23 @@ impl LocalModel {
         top_k: Option<usize>,
         sequences: &[TrainingSequence],
     ) -> Result<ForwardOutput, TrainError> {
-        let model = match self {
-            Self::Base { adapter } => FrozenModel::Base(adapter.as_ref()),
-            Self::Other { decoder, adapter } => FrozenModel::Other {
-                decoder,
-                adapter: adapter.as_ref(),
-            },
-        };
         begin_progress(trainer, sequences);
-        trainer.frozen_log_probs(model, top_k, sequences)
+        match self {
+            Self::Base { adapter } => {
+                trainer.frozen_log_probs(FrozenModel::Base(adapter.as_ref()), top_k, sequences)
+            }
+            Self::Other { decoder, adapter } => {
+                let model = FrozenModel::Other {
+                    decoder,
+                    adapter: adapter.as_ref(),
+                };
+                let vocabulary = TeacherVocabulary::of(decoder);
+                let inputs = vocabulary.replace_unknown_tokens(sequences);
+                let mut output = trainer.frozen_log_probs(model, top_k, &inputs)?;
+                vocabulary.forbid_unknown_targets(sequences, &mut output.logprobs);
+                Ok(output)
+            }
+        }
     }
 }
 
@@ -206,7 +203,7 @@ impl Teacher {
             }
         };
 
-        let longest = model.settings.max_sequence_tokens + settings.teacher_prefix.len();
+        let longest = model.settings.max_sequence_tokens + settings.prefixes.teacher.len();
         let context_length = decoder.config().max_positions;
         if longest > context_length {
             return Err(Incompatibility::TeacherContextLength {

@@ -86,3 +86,43 @@ fn a_server_with_another_vocabulary_is_refused_before_the_run() {
     let said = "teacher.url: the teacher has a different vocabulary";
     assert!(ended.stderr.contains(said), "{}", ended.stderr);
 }
+
+#[test]
+fn a_policy_may_sample_padding_ids_that_its_teacher_lacks() {
+    let bench = bench_with_teacher();
+    let file = bench.path("model/config.json");
+    let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    // Most of this vocabulary is padding, so nearly every completion has some.
+    config["vocab_size"] = 256.into();
+    fs::write(file, config.to_string()).unwrap();
+    bench.write_weights(7);
+
+    let common = ["--set=teacher.source=teacher", "--set=run.steps=1"];
+    for (name, loss) in [
+        ("sampled", "--set=teacher.weight=1"),
+        ("top", "--set=teacher.top_k=4"),
+    ] {
+        let run = bench.up(name, &[&SHORT[..], &common, &[loss]].concat());
+        let summary = run.finish().summary();
+        let learner = bench.steps(name)[0].learner.unwrap();
+        assert!(
+            learner.teacher_kl > 1.0 && learner.grad_norm > 0.0,
+            "{learner:?}"
+        );
+        assert_eq!(summary["teacher_kl"]["last_step"], 1);
+    }
+}
+
+#[test]
+fn a_server_is_refused_with_constrained_decoding() {
+    let bench = Bench::new();
+    let (_server, url) = serve(&bench, "model");
+    for constraint in [
+        "--set=sampling.regex=[a-d]+",
+        "--set=data.constraint_field=form",
+    ] {
+        let ended = bench.up("r", &["--set", &url, constraint]).finish();
+        let said = "teacher.url: can't be used with constrained decoding";
+        assert!(ended.stderr.contains(said), "{}", ended.stderr);
+    }
+}

@@ -74,7 +74,10 @@ fn assert_has(text: &str, parts: &[&str]) {
 #[test]
 fn one_completion_is_refused_where_groups_are_compared() {
     let bench = bench_with_answers(24);
-    output(&bench, "check run.toml", 0);
+    assert_has(
+        &output(&bench, "check run.toml", 0),
+        &["skips if no row has a reference answer"],
+    );
     let group_size = "algorithm.completions_per_prompt: must be 2 or more";
     for (set, error) in [
         ("reward=[{kind='accuracy'}]", group_size),
@@ -132,6 +135,11 @@ fn bare_prompts_are_all_trained_on_and_nothing_is_evaluated() {
     assert_eq!(step["learner"]["completions_trained"], 10);
     assert!(step["learner"]["grad_norm"].as_f64() > Some(0.0));
 
+    let resumed = json(&bench, "up run.toml --resume --set run.steps=4 --json");
+    let kl = &resumed["teacher_kl"];
+    assert_eq!([&kl["first_step"], &kl["last_step"]], [1, 4]);
+    assert_eq!(kl["first"], status["tail"][0]["learner"]["teacher_kl"]);
+
     fs::write(bench.path("other.jsonl"), r#"{"question": "say more"}"#).unwrap();
     for (set, error) in [
         ("data.answer_field=gold", "data.answer_field: no row has"),
@@ -145,6 +153,33 @@ fn bare_prompts_are_all_trained_on_and_nothing_is_evaluated() {
             &[error],
         );
     }
+}
+
+#[test]
+fn a_misspelt_answer_field_of_one_source_is_an_error() {
+    let bench = bench_with_answers(24);
+    let row = r#"{"question": "say more", "solution": "more"}"#;
+    fs::write(bench.path("other.jsonl"), row).unwrap();
+    let mix = |keys: &str| {
+        let sources =
+            format!("sources = [{{source = 'rows.jsonl'}}, {{source = 'other.jsonl'{keys}}}]");
+        let config = CONFIG.replace(r#"source = "rows.jsonl""#, &sources);
+        fs::write(bench.path("run.toml"), config).unwrap();
+    };
+
+    for keys in ["", ", answer_field = 'solution'"] {
+        mix(keys);
+        output(&bench, "data run.toml", 0);
+    }
+    mix(", answer_field = 'solutoin'");
+    assert_has(
+        &output(&bench, "data run.toml", 1),
+        &[
+            "other.jsonl",
+            "no row has the field \"solutoin\"",
+            "solution",
+        ],
+    );
 }
 
 #[test]

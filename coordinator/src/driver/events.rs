@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
+use serde::Serialize;
 use tina_metrics::StepRecord;
 use tina_proto::v1;
 use tina_results::statistics::Estimate;
@@ -61,6 +62,7 @@ pub struct RunSummary {
     pub metrics_after: Vec<v1::TaskMetric>,
     /// The loss on held-out examples, if the latest step was an SFT step that measured it.
     pub held_out_loss: Option<f64>,
+    pub teacher_kl: Option<TeacherKl>,
     /// Sentences about what undermines these figures, such as unscored completions.
     pub caveats: Vec<String>,
     /// The evaluation of `adapters/best`, if that isn't the latest adapter.
@@ -79,4 +81,13 @@ pub struct RunSummary {
     /// The error, if the final state could not be uploaded to `run.store`.
     pub unsaved: Option<String>,
     pub run_dir: PathBuf,
+}
+
+/// The divergence from the teacher in the first and the last step that measured it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct TeacherKl {
+    pub first_step: u64,
+    pub first: f64,
+    pub last_step: u64,
+    pub last: f64,
 }

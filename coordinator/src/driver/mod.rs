@@ -42,8 +42,9 @@ mod suites;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use tina_config::PromptPrefixes;
 use tina_net::{adapters::AdapterStore, refusals::RefusalLog};
-use tina_prepare::PromptPrefixes;
+use tina_prepare::prompt_prefixes;
 use tina_proto::v1;
 use tina_run::{
     folder::RunFolder,
@@ -55,7 +56,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use self::events::{RunEvent, RunSummary};
+pub use self::events::{RunEvent, RunSummary, TeacherKl};
 use self::{
     end_record::EndRecord,
     event_loop::{Channels, EventLoop, LocalProcesses, TaskResult},
@@ -85,7 +86,7 @@ pub(crate) fn drive(
     Box::pin(async move {
         plan::check_caller(&prepared)?;
         let longest = plan::longest_sequence(&prepared)?;
-        let prefixes = PromptPrefixes::new(&prepared.config, &prepared.text)?;
+        let prefixes = prompt_prefixes(&prepared.config, &prepared.text)?;
         let keep_workers = prepared.keeps_workers();
         let services = bind(&prepared).await?;
         let (results, mut received) = mpsc::unbounded_channel();

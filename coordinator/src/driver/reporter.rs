@@ -40,7 +40,9 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RunEvent, RunSummary, event_log::EventLog, newest_completions::NewestCompletions};
+use super::{
+    RunEvent, RunSummary, TeacherKl, event_log::EventLog, newest_completions::NewestCompletions,
+};
 use crate::services::Shared;
 
 /// How often the status is reported while phase and step stay the same.
@@ -62,6 +64,8 @@ pub(super) struct Reporter {
     tail: Vec<StepRecord>,
     /// The steps before `tail`.
     earlier_steps: Curve,
+    /// The first step that measured the divergence from a teacher.
+    first_distilled_step: Option<StepRecord>,
     completions: NewestCompletions,
     evals: Vec<v1::EvalRecord>,
     /// The number of prompts in `eval.suites`.
@@ -116,6 +120,7 @@ impl Reporter {
             trackers,
             tail: resumed.tail,
             earlier_steps: resumed.earlier_steps,
+            first_distilled_step: resumed.first_distilled_step,
             completions: NewestCompletions::default(),
             evals: resumed.evals,
             suite_prompts,
@@ -226,6 +231,9 @@ impl Reporter {
             self.earlier_steps.add(&self.tail.remove(0));
         }
         self.tail.push(record.clone());
+        if self.first_distilled_step.is_none() && record.get(Metric::TeacherKl).is_some() {
+            self.first_distilled_step = Some(record.clone());
+        }
         self.send(RunEvent::Step(Box::new(record.clone())));
         let stored = Box::new(StepRecord { timeline, ..record });
         self.shared
@@ -268,6 +276,8 @@ impl Reporter {
     pub(super) fn roll_back(&mut self, step: u64) {
         self.tail.retain(|record| record.step <= step);
         self.earlier_steps.roll_back(step);
+        self.first_distilled_step
+            .take_if(|record| record.step > step);
         self.evals.retain(|record| record.step < step);
         self.trackers.rolled_back(step);
     }
@@ -417,6 +427,22 @@ impl Reporter {
         self.send(RunEvent::Status(report));
     }
 
+    fn teacher_kl(&self) -> Option<TeacherKl> {
+        // A fork may have inherited the steps of a teacher that it no longer has.
+        if !self.config.has_teacher() {
+            return None;
+        }
+        let first = self.first_distilled_step.as_ref()?;
+        let is_measured = |record: &&StepRecord| record.get(Metric::TeacherKl).is_some();
+        let last = self.tail.iter().rfind(is_measured).unwrap_or(first);
+        Some(TeacherKl {
+            first_step: first.step,
+            first: first.get(Metric::TeacherKl)?,
+            last_step: last.step,
+            last: last.get(Metric::TeacherKl)?,
+        })
+    }
+
     /// Builds the summary of a run that ends after `steps` steps.
     pub(super) fn summary(
         &self,
@@ -454,6 +480,7 @@ impl Reporter {
                 .tail
                 .last()
                 .and_then(|record| record.get(Metric::HeldOutLoss)),
+            teacher_kl: self.teacher_kl(),
             steps,
             planned_steps: self.config.run.steps,
             seconds: counters.elapsed_seconds,

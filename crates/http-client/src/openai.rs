@@ -454,6 +454,24 @@ mod tests {
     }
 
     #[test]
+    fn retry_after_decides_whether_a_request_is_repeated() {
+        let attempts = |status: u16, seconds: u32| {
+            let mock = MockServer::start(move |request| match request.index {
+                0 => Response::new(status).header("Retry-After", seconds),
+                _ => Response::new(200).json(&json!({})),
+            });
+            let reply = server(&mock.url()).request("chat/completions", json!({}));
+            assert_eq!(reply.is_ok(), mock.requests().len() == 2);
+            mock.requests().len()
+        };
+        assert_eq!(attempts(429, 0), 2);
+        // The server asks for a longer wait than the timeout allows.
+        assert_eq!(attempts(429, 86_400), 1);
+        // With this header, credit is only reserved, and not spent.
+        assert_eq!(attempts(NO_CREDIT, 0), 2);
+    }
+
+    #[test]
     fn lack_of_credit_is_not_waited_out() {
         let spent = json!({"error": {"message": "no quota", "type": "insufficient_quota"}});
         let (url, served) = serve(vec![(429, spent)]);

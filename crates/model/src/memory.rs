@@ -26,6 +26,8 @@ pub struct PassShape {
     pub targets: usize,
     /// The number of keys that each token attends to, summed over all tokens.
     pub seen: usize,
+    /// The number of a teacher's top tokens at each target, or 0.
+    pub top_k: usize,
 }
 
 impl PassShape {
@@ -36,6 +38,7 @@ impl PassShape {
             rows,
             targets: rows,
             seen: rows * longest,
+            top_k: 0,
         }
     }
 
@@ -45,6 +48,7 @@ impl PassShape {
             rows: rows.len(),
             targets,
             seen: rows.segments.iter().map(seen).sum(),
+            top_k: 0,
         }
     }
 }

@@ -37,7 +37,7 @@ impl TopK {
         &self.logprobs[position * (self.k + 1)..][..self.k + 1]
     }
 
-    /// Appends a position.
+    /// Appends one or several positions.
     pub fn push(&mut self, tokens: &[u32], logprobs: &[f32]) {
         self.tokens.extend(tokens);
         self.logprobs.extend(logprobs);

@@ -63,7 +63,21 @@ fn with_progress<T>(decoder: &Decoder, pass: impl FnOnce() -> T) -> T {
     result
 }
 
-impl Case<'_> {
+impl<'a> Case<'a> {
+    /// Gives a decoder of this weight type a random adapter, and the tolerance for its rounding.
+    fn new(name: &'a str, decoder: Decoder, dtype: Dtype) -> Self {
+        Self {
+            name,
+            adapter: Adapter::random(4, decoder.config(), 3).unwrap(),
+            decoder,
+            tolerance: match dtype {
+                Dtype::F32 => F32_ROUNDING,
+                Dtype::F16 => F16_ROUNDING,
+                _ => BF16_ROUNDING,
+            },
+        }
+    }
+
     fn is_f32(&self) -> bool {
         self.tolerance <= F32_ROUNDING
     }
@@ -397,16 +411,7 @@ fn compare_with_cpu(
     weights: &dyn Weights,
     dtype: Dtype,
 ) -> Decoder {
-    let case = Case {
-        name,
-        decoder: load(device, config, weights, dtype),
-        adapter: Adapter::random(4, config, 3).unwrap(),
-        tolerance: match dtype {
-            Dtype::F32 => F32_ROUNDING,
-            Dtype::F16 => F16_ROUNDING,
-            _ => BF16_ROUNDING,
-        },
-    };
+    let case = Case::new(name, load(device, config, weights, dtype), dtype);
     case.run_suite(&load(DeviceName::Cpu, config, weights, Dtype::F32));
     case.decoder
 }

@@ -50,6 +50,6 @@ pub use self::{
     sft::sft_examples,
     start::StartOptions,
     stopping::run_unless_stopped,
-    teacher::{PromptPrefixes, TeacherError, check_teacher_model},
+    teacher::{TeacherError, check_teacher_model, prompt_prefixes},
     weight_type::widest_that_fits,
 };

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tina_config::{RunConfig, TeacherSection};
+use tina_config::{PromptPrefixes, RunConfig, TeacherSection};
 use tina_http_client::openai::{
     MissingKey, OpenAiServer, PromptedText, ServerError, TopTokensRequest,
 };
@@ -124,40 +124,32 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
     }
 }
 
-/// The prompt tokens before the user's message, for the policy and for the teacher.
-#[derive(Debug, Default, PartialEq)]
-pub struct PromptPrefixes {
-    /// The prefix with the run's own system prompt.
-    pub policy: Vec<u32>,
-    /// The prefix with `teacher.system_prompt` instead.
-    pub teacher: Vec<u32>,
-}
-
-impl PromptPrefixes {
-    /// Renders the start of the prompt for the policy and for the teacher. Both prefixes are empty
-    /// if the teacher has no system prompt of its own. `text` must have the run's chat template.
-    pub fn new(config: &RunConfig, text: &TextModel) -> Result<Self, TeacherError> {
-        let Some(system) = &config.teacher.system_prompt else {
-            return Ok(Self::default());
-        };
-        let Some(template) = &text.chat else {
-            return Err(TeacherError::NoChatTemplate);
-        };
-        let render = |system: Option<&str>| {
-            let system = system.map(ChatMessage::system);
-            let turns: Vec<_> = system.into_iter().chain([ChatMessage::user("?")]).collect();
-            let tokens = template
-                .render(&turns, true)
-                .and_then(|text_of| text.tokenizer.encode(&text_of));
-            tokens.map_err(TeacherError::SystemPrompt)
-        };
-        let mut policy = render(config.data.system_prompt.as_deref())?;
-        let mut teacher = render(Some(system))?;
-        // Remove the common suffix, which is everything after the system message.
-        let pairs = policy.iter().rev().zip(teacher.iter().rev());
-        let common = pairs.take_while(|(a, b)| a == b).count();
-        policy.truncate(policy.len() - common);
-        teacher.truncate(teacher.len() - common);
-        Ok(Self { policy, teacher })
-    }
+/// Renders the start of the prompt for the policy and for the teacher. `text` must have the run's chat
+/// template.
+pub fn prompt_prefixes(
+    config: &RunConfig,
+    text: &TextModel,
+) -> Result<PromptPrefixes, TeacherError> {
+    let Some(system) = &config.teacher.system_prompt else {
+        return Ok(PromptPrefixes::default());
+    };
+    let Some(template) = &text.chat else {
+        return Err(TeacherError::NoChatTemplate);
+    };
+    let render = |system: Option<&str>| {
+        let system = system.map(ChatMessage::system);
+        let turns: Vec<_> = system.into_iter().chain([ChatMessage::user("?")]).collect();
+        let tokens = template
+            .render(&turns, true)
+            .and_then(|text_of| text.tokenizer.encode(&text_of));
+        tokens.map_err(TeacherError::SystemPrompt)
+    };
+    let mut policy = render(config.data.system_prompt.as_deref())?;
+    let mut teacher = render(Some(system))?;
+    // Remove the common suffix, which is everything after the system message.
+    let pairs = policy.iter().rev().zip(teacher.iter().rev());
+    let common = pairs.take_while(|(a, b)| a == b).count();
+    policy.truncate(policy.len() - common);
+    teacher.truncate(teacher.len() - common);
+    Ok(PromptPrefixes { policy, teacher })
 }

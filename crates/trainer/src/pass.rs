@@ -151,6 +151,9 @@ impl PassOutcome {
         self.logprobs.extend(other.logprobs);
         let both = self.base_logprobs.take().zip(other.base_logprobs);
         self.base_logprobs = both.map(|(a, b)| [a, b].concat());
+        if let (Some(top_k), Some(more)) = (&mut self.top_k, other.top_k) {
+            top_k.push(&more.tokens, &more.logprobs);
+        }
         self.seconds_forward += other.seconds_forward;
         self.seconds_backward += other.seconds_backward;
     }
@@ -247,7 +250,7 @@ impl PassComputer<'_> {
     fn out_of_memory_error(&self, pass: &Pass) -> Result<TrainError, TrainError> {
         self.decoder.free_training_memory();
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
-        let shape = PassShape::for_rows(&packed.rows, packed.targets.len());
+        let shape = packed.shape();
         let memory = estimate_step(self.decoder, self.adapter, self.loss, &shape, 1);
         Ok(TrainError::OutOfMemory {
             tokens: packed.rows.len(),
@@ -282,7 +285,7 @@ impl PassComputer<'_> {
             let bytes = free.map_or(usize::MAX, |free| free / 2);
             return SavePolicy::Activations { bytes };
         }
-        let shape = PassShape::for_rows(&packed.rows, packed.targets.len());
+        let shape = packed.shape();
         let largest_shape = PassShape {
             rows: self.max_rows,
             targets: self.max_rows,
@@ -428,6 +431,31 @@ impl PassComputer<'_> {
 
 fn is_out_of_memory<T>(done: &Result<T, TrainError>) -> bool {
     matches!(done, Err(TrainError::Model(error)) if error.is_out_of_memory())
+}
+
+/// Runs a forward pass of `decoder` that no backward pass follows. If the GPU runs out of memory, the
+/// micro-batch is split in two.
+pub(crate) fn within_memory(
+    decoder: &Decoder,
+    pass: &Pass,
+    forward: &dyn Fn(&Pass) -> Result<PassOutcome, TrainError>,
+) -> Result<PassOutcome, TrainError> {
+    let done = forward(pass);
+    if !is_out_of_memory(&done) {
+        return done;
+    }
+    decoder.free_training_memory();
+    let Some([first, second]) = pass.halves() else {
+        return forward(pass);
+    };
+
+    warn!(
+        rows = pass.rows(),
+        "the GPU is out of memory for a forward pass: splitting it in two"
+    );
+    let mut outcome = within_memory(decoder, &first, forward)?;
+    outcome.extend(within_memory(decoder, &second, forward)?);
+    Ok(outcome)
 }
 
 /// Computes the log-probs of a micro-batch's targets, without a loss. Without an adapter, they are

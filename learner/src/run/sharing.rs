@@ -71,7 +71,7 @@ impl LearnerRun {
             longest,
             settings.max_prompt_tokens,
         );
-        PassShape::at_most(rows, longest)
+        self.pass_shape(rows)
     }
 
     /// Estimates the memory of the reference adapter and the teacher, which a step's plan leaves out.

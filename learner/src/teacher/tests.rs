@@ -16,8 +16,7 @@ fn run_with_teacher(
             weight,
             ..config().teacher
         },
-        policy_prefix: Vec::new(),
-        teacher_prefix: Vec::new(),
+        prefixes: PromptPrefixes::default(),
     };
     let mut train = settings();
     train.learner.weight_decay = 0.0;
@@ -96,8 +95,8 @@ fn an_advantage_grows_by_the_weighted_difference_of_the_log_probs() {
 fn the_teacher_reads_its_own_system_message_in_place_of_the_policy_s() {
     let (run, _) = run_with_teacher(None, 1.0);
     let mut settings = run.model.settings.train.teacher.unwrap();
-    settings.policy_prefix = vec![1, 2];
-    settings.teacher_prefix = vec![1, 7, 8, 9];
+    settings.prefixes.policy = vec![1, 2];
+    settings.prefixes.teacher = vec![1, 7, 8, 9];
     let shared: Arc<[u32]> = vec![1, 2, 3].into();
     let prompts = [shared.clone(), shared, vec![5, 2, 3].into()];
     let given = prompts.map(|prompt| TrainingSequence::new(prompt, vec![4]));

@@ -2,12 +2,10 @@
 
 use std::io::{self, IsTerminal as _};
 
-use serde::Serialize;
 use serde_json::{Value, json};
 use tina_base::shell;
 use tina_config::{AdapterName, RunConfig};
 use tina_coordinator::RunSummary;
-use tina_metrics::Metric;
 use tina_proto::v1::TaskMetric;
 use tina_results::{
     answers::{labels_text, sources_text},
@@ -55,36 +53,6 @@ pub(super) fn finish(
     Ok(())
 }
 
-/// The divergence from the teacher in the first and the last step that measured it.
-#[derive(Serialize)]
-struct TeacherKl {
-    first_step: u64,
-    first: f64,
-    last_step: u64,
-    last: f64,
-}
-
-impl TeacherKl {
-    fn read(summary: &RunSummary, config: &RunConfig) -> Option<Self> {
-        if !config.has_teacher() {
-            return None;
-        }
-        let journal = JournalReader::open(&summary.run_dir.join(JOURNAL_FILE)).ok()??;
-        let steps = journal.steps(0).ok()?;
-        let mut measured = steps
-            .iter()
-            .filter_map(|record| Some((record.step, record.get(Metric::TeacherKl)?)));
-        let (first_step, first) = measured.next()?;
-        let (last_step, last) = measured.next_back().unwrap_or((first_step, first));
-        Some(Self {
-            first_step,
-            first,
-            last_step,
-            last,
-        })
-    }
-}
-
 /// Builds the JSON summary that is the last line of output.
 fn report(summary: &RunSummary, config: &RunConfig) -> Value {
     let mean = |result: Option<Estimate>| result.map(|result| result.mean);
@@ -111,7 +79,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
         "metrics_before": by_name(&summary.metrics_before),
         "metrics_after": by_name(&summary.metrics_after),
         "held_out_loss": summary.held_out_loss,
-        "teacher_kl": TeacherKl::read(summary, config),
+        "teacher_kl": summary.teacher_kl,
         "caveats": summary.caveats,
         "steps": summary.steps,
         "seconds": (summary.seconds * 10.0).round() / 10.0,
@@ -167,7 +135,7 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
             let planned = summary.planned_steps;
             println!("--stop-after {step}: --resume without it trains all {planned} steps.");
         }
-        if let Some(kl) = TeacherKl::read(summary, config) {
+        if let Some(kl) = summary.teacher_kl {
             println!(
                 "Teacher KL: {:.3} in step {}, {:.3} in step {} (nats per token)",
                 kl.first, kl.first_step, kl.last, kl.last_step

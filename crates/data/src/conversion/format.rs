@@ -50,6 +50,8 @@ pub struct RowFormat {
     pub is_chat: bool,
     /// Whether every row needs a reference answer, whatever rewards apply to it.
     pub needs_answer: bool,
+    /// Whether some row must have `answer_field`, although no single row needs it.
+    pub needs_answer_field: bool,
     /// The rewards of this source. If there are any, one of them must apply to each row.
     pub rewards: Vec<RowReward>,
     /// How the reference answer identifies a choice, for multiple-choice datasets.
@@ -99,6 +101,7 @@ impl Default for RowFormat {
             repairs: Repairs::NONE,
             is_chat: true,
             needs_answer: true,
+            needs_answer_field: false,
             rewards: Vec::new(),
             choice_answer: None,
             label_names: Vec::new(),

@@ -145,6 +145,7 @@ impl SourceSpec {
                 repairs: options.repairs(&data.repairs),
                 is_chat: data.chat,
                 needs_answer: needs_answers(config) || !options.optional_answers,
+                needs_answer_field: names_optional_answers(config, own),
                 rewards: rewards
                     .map(|reward| RowReward::new(config, reward))
                     .collect(),
@@ -170,6 +171,13 @@ impl SourceSpec {
             limit: *or(&own.limit, &data.limit),
         })
     }
+}
+
+/// Whether a source names its own answer field in a run that accepts rows without an answer. A wrong name
+/// would silently make all its rows bare prompts. An inherited name may be meant for other sources.
+fn names_optional_answers(config: &RunConfig, own: &SourceSection) -> bool {
+    let name = own.answer_field.as_deref();
+    name.is_some_and(|name| !["answer", ""].contains(&name)) && !config.can_measure("")
 }
 
 /// A trace belongs to one answer, so a source with its own answer field doesn't inherit it.

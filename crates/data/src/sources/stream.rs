@@ -188,6 +188,9 @@ fn check_named_fields(
     // A row without this field has an empty target, so a wrong name wouldn't cause any bad row.
     let optional =
         target::may_lack_target(format).then_some((&format.answer_field, "answer_field"));
+    let own = format
+        .needs_answer_field
+        .then_some((&format.answer_field, "sources.answer_field"));
     let questions = format.question_fields.iter();
     let questions = questions.map(|name| (name, "question_fields"));
     let tests = format
@@ -201,6 +204,7 @@ fn check_named_fields(
         .chain(tests)
         .chain(contexts)
         .chain(optional)
+        .chain(own)
         .chain(
             format
                 .answer_fields

@@ -77,6 +77,10 @@ impl DiskUse {
             text +=
                 "\n# `tina data` shows the steps of data.epochs; give them with --set run.steps=N.";
         }
+        if !config.can_measure("") && config.eval_examples() > 0 {
+            text += "\n# It includes evaluations, which the run skips if no row has a reference answer. \
+                     `tina data` shows that; leave them out with --set eval.examples=0.";
+        }
         text
     }
 

@@ -20,6 +20,9 @@ use crate::{
 const MAX_LOGITS: usize = 1 << 24;
 /// The number of tensors of that size that the gradient of a chunk's log-probs needs.
 const LOGITS_COPIES: usize = 6;
+/// The tensors of top-k distillation cover all targets at once. For each class, they hold its token as
+/// int32 and as int64, its token and log-prob in the result, and three copies of its derivative.
+const TOP_K_CLASS_BYTES: usize = 4 + 8 + 2 * F32 + 3 * F32;
 const F32: usize = size_of::<f32>();
 
 /// The gradients of [`Adapter::parameters`] as one vector.
@@ -211,13 +214,15 @@ impl TorchModel {
         // also save them for the backward pass, each layer that is kept has its own.
         let scores = config.heads * shape.seen * F32;
         let saved_scores = shape.seen * self.saved_score_bytes() / layers;
+        let logits = LOGITS_COPIES * MAX_LOGITS.min(shape.targets * self.vocab_size) * F32;
+        let classes = shape.targets * shape.top_k.min(self.vocab_size);
         PassMemory {
             weights: loaded.weight_bytes,
             layers,
             layer: activations + saved_scores,
             input,
             working: activations + scores.saturating_sub(saved_scores),
-            vocabulary: LOGITS_COPIES * MAX_LOGITS.min(shape.targets * self.vocab_size) * F32,
+            vocabulary: logits + classes * TOP_K_CLASS_BYTES,
         }
     }
 }

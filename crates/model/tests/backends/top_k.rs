@@ -4,11 +4,11 @@ use tina_base::device::DeviceName;
 use tina_gpu_emulator::with_gpu;
 use tina_model::{
     Adapter, AllowedTokens, BlockFormat, Decoder, Distribution, Dtype, ForwardOptions, MapWeights,
-    ModelConfig, PackedRows, SavePolicy, Target, TopK, TopKRequest, Weights,
+    ModelConfig, PackedRows, PassShape, SavePolicy, Target, TopK, TopKRequest, Weights,
     kernels::distribution::MIN_LOGPROB,
 };
 
-use super::{BF16_ROUNDING, Case, F16_ROUNDING, F32_ROUNDING, TORCH, flat, load, tokens};
+use super::{Case, TORCH, flat, load, tokens};
 
 #[derive(Clone, Copy, Debug)]
 struct Setting {
@@ -225,16 +225,7 @@ fn compare(
     dtype: Dtype,
     settings: &[Setting],
 ) {
-    let case = Case {
-        name: dtype.as_str(),
-        decoder: load(device, config, weights, dtype),
-        adapter: Adapter::random(4, config, 3).unwrap(),
-        tolerance: match dtype {
-            Dtype::F32 => F32_ROUNDING,
-            Dtype::F16 => F16_ROUNDING,
-            _ => BF16_ROUNDING,
-        },
-    };
+    let case = Case::new(dtype.as_str(), load(device, config, weights, dtype), dtype);
     let reference_dtype = match dtype {
         Dtype::Blocks(_) => dtype,
         _ => Dtype::F32,
@@ -263,6 +254,17 @@ pub(super) fn compare_on_torch(config: &ModelConfig, weights: &dyn Weights) {
     for dtype in [Dtype::F32, Dtype::F16] {
         compare(TORCH, config, weights, dtype, &all_kinds(config.vocab_size));
     }
+
+    // The plan has room for the token, the log-prob and the derivative of every class.
+    let decoder = load(TORCH, config, weights, Dtype::F32);
+    let planned = |top_k| {
+        let shape = PassShape {
+            top_k,
+            ..PassShape::at_most(1000, 50)
+        };
+        decoder.pass_memory(&shape, None).vocabulary
+    };
+    assert!(planned(100) >= planned(0) + 1000 * 100 * 16);
 }
 
 #[test]

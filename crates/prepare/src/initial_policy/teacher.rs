@@ -2,12 +2,12 @@
 
 use std::{path::Path, sync::Arc};
 
-use tina_config::{FrozenPolicy, RunConfig};
+use tina_config::{FrozenPolicy, PromptPrefixes, RunConfig};
 use tina_data::Prompt;
 use tina_model::{AdapterFolder, LoraConfig, TextModel};
 
 use super::{InitialAdapter, InitialPolicy, Measurement};
-use crate::{PrepareError, PromptPrefixes, TeacherError, UnusableAdapter};
+use crate::{PrepareError, TeacherError, UnusableAdapter, prompt_prefixes};
 
 pub struct TeacherPolicy {
     /// The run's config, with the teacher's model and adapter in place of the student's.
@@ -49,7 +49,7 @@ impl TeacherPolicy {
 
         Ok(Some(Self {
             adapter: InitialAdapter::find(&config, &text.config, None)?,
-            prefixes: PromptPrefixes::new(run, student)?,
+            prefixes: prompt_prefixes(run, student)?,
             config,
             text,
         }))
@@ -78,8 +78,8 @@ impl TeacherPolicy {
     /// Puts `teacher.system_prompt` into the tokens. Rewards still get the text that the student saw.
     fn own_prompt(&self, prompt: Arc<Prompt>) -> Prompt {
         let mut prompt = Arc::unwrap_or_clone(prompt);
-        if let Some(rest) = prompt.tokens.strip_prefix(&*self.prefixes.policy) {
-            prompt.tokens = [&self.prefixes.teacher, rest].concat();
+        if let Some(tokens) = self.prefixes.teacher_prompt(&prompt.tokens) {
+            prompt.tokens = tokens;
         }
         prompt
     }

@@ -177,6 +177,8 @@ pub struct ResumeState {
     pub tail: Vec<StepRecord>,
     /// The steps before `tail`.
     pub earlier_steps: Curve,
+    /// The first step that measured the divergence from a teacher.
+    pub first_distilled_step: Option<StepRecord>,
     pub evals: Vec<v1::EvalRecord>,
     /// The number of steps that the run has inherited as a fork.
     pub inherited_steps: u64,

@@ -1,7 +1,7 @@
 //! Verifies a journal, and reads the state from which its run resumes.
 
 use tina_base::{RoundId, Version};
-use tina_metrics::StepRecord;
+use tina_metrics::{Metric, StepRecord};
 use tina_proto::v1;
 use tina_results::{
     RestoredState,
@@ -80,6 +80,10 @@ impl JournalReader {
             counters: self.counters()?,
             tail: tail.to_vec(),
             earlier_steps: Curve::from_steps(earlier),
+            first_distilled_step: records
+                .iter()
+                .find(|record| record.get(Metric::TeacherKl).is_some())
+                .cloned(),
             evals,
             inherited_steps: self.inherited_steps()?,
             without_signal: latest_without_signal(&records),

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use tina_grammar::GrammarCompiler;
 use tina_model::{
-    Adapter, AllowedTokens, Decoder, Distribution, ForwardOptions, PackedRows, Target, TokenLogProb,
+    Adapter, AllowedTokens, Decoder, Distribution, ForwardOptions, PackedRows, PassShape, Target,
+    TokenLogProb,
 };
 
 use super::{Pass, PassGroup};
@@ -21,6 +22,8 @@ pub(super) struct PackedPass {
     /// share targets.
     pub(super) places: Vec<usize>,
     pub(super) distribution: Distribution,
+    /// The number of the teacher's top tokens at each target, or 0.
+    top_k: usize,
 }
 
 impl PackedPass {
@@ -41,12 +44,16 @@ impl PackedPass {
                 .collect()
         };
 
+        let teacher = pass
+            .sequences()
+            .find_map(|sequence| sequence.teacher.as_ref());
         let mut packed = Self {
             rows,
             targets: Vec::new(),
             allowed: Vec::new(),
             places: Vec::new(),
             distribution: pass.distribution(),
+            top_k: teacher.map_or(0, |teacher| teacher.top_k.k),
         };
         let has_grammars = pass
             .sequences()
@@ -78,6 +85,13 @@ impl PackedPass {
             }
         }
         Ok(packed)
+    }
+
+    pub(super) fn shape(&self) -> PassShape {
+        PassShape {
+            top_k: self.top_k,
+            ..PassShape::for_rows(&self.rows, self.targets.len())
+        }
     }
 
     pub(super) fn log_probs(&self, scored: &[TokenLogProb]) -> Vec<f32> {

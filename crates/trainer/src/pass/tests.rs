@@ -7,7 +7,7 @@ use tina_model::{Adapter, LoadOptions, MapWeights, ModelConfig};
 use super::*;
 use crate::{
     Progress,
-    ranks::{self, Computation, LossSettings, PassRunner, RankModel},
+    ranks::{self, Computation, LossSettings, PassRunner, RankModel, TopKSettings},
 };
 
 fn decoder() -> Decoder {
@@ -98,6 +98,47 @@ fn a_pass_that_has_no_room_is_divided() -> Result<(), String> {
         let pairs = found.iter().zip(&expected);
         let off = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));
         assert!(largest > 0.0 && off < 0.02 * largest, "{off} of {largest}");
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_teacher_s_pass_that_has_no_room_is_divided() -> Result<(), String> {
+    with_gpu_of(32, || {
+        let decoder = decoder();
+        let model = RankModel {
+            updates: &tina_model::Updates::default(),
+            decoder: &decoder,
+            adapter: None,
+            memory: None,
+            grammars: None,
+        };
+        let settings = TopKSettings {
+            adapter_role: None,
+            k: 4,
+            vocab_size: 48,
+        };
+        // Thousands of rows don't fit, but their few targets keep the test quick.
+        let sequence = |seed: u32| {
+            let prompt: Vec<u32> = (0..60).map(|at| (at * at + seed) % 48).collect();
+            PassGroup {
+                shared: prompt.len(),
+                sequences: vec![TrainingSequence::new(prompt, [seed])],
+            }
+        };
+        let pass = Pass {
+            groups: (0..48).map(sequence).collect(),
+        };
+        assert!(is_out_of_memory(&teacher_top_k(&model, &settings, &pass)));
+
+        let runner = PassRunner::new(Computation::TopK(settings), model, [&pass].into_iter(), 1);
+        let top_k = runner.run(&pass).unwrap().1.top_k.unwrap();
+        assert!(top_k.has_positions(48));
+        let last = Pass {
+            groups: vec![sequence(47)],
+        };
+        let alone = teacher_top_k(&model, &settings, &last).unwrap();
+        assert_eq!(top_k.tokens_at(47), alone.top_k.unwrap().tokens);
     })
 }
 

@@ -9,7 +9,7 @@ use super::{AdapterRole, JobError, Node, join};
 use crate::{
     Loss, TrainError,
     memory::{TrainingBuffers, step_limit},
-    pass::{Pass, PassComputer, PassOutcome, log_probs, teacher_top_k},
+    pass::{Pass, PassComputer, PassOutcome, log_probs, teacher_top_k, within_memory},
     tree::fold,
 };
 
@@ -173,9 +173,13 @@ impl<'a> PassRunner<'a> {
             Computation::Gradient(settings) => return self.computer(settings)?.run(pass),
             Computation::Loss(settings) => self.computer(settings)?.evaluate(pass)?,
             Computation::LogProbs(_) => {
-                log_probs(model.decoder, model.adapter, pass, model.grammars)?
+                let forward =
+                    |pass: &Pass| log_probs(model.decoder, model.adapter, pass, model.grammars);
+                within_memory(model.decoder, pass, &forward)?
             }
-            Computation::TopK(settings) => teacher_top_k(model, settings, pass)?,
+            Computation::TopK(settings) => within_memory(model.decoder, pass, &|pass| {
+                teacher_top_k(model, settings, pass)
+            })?,
         };
         Ok((Gradients::default(), outcome))
     }

@@ -182,3 +182,29 @@ fn content_digest(source: &Source) -> Result<String, DataError> {
     }
     Ok(hex(&hash.finish()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn examples_that_all_have_answers_serve_pure_distillation_but_not_the_reverse() {
+        let config = |weight: f64| {
+            let text = format!(
+                "run.name = 'r'\nmodel.source = 'hf:a/b'\ndata.source = 'hf:a/c'\n\
+                 teacher.source = 'hf:a/d'\nreward = [{{kind = 'accuracy', weight = {weight:?}}}]"
+            );
+            RunConfig::from_toml(&text).unwrap()
+        };
+        let preparation = |answered_rows: Value| Preparation {
+            settings: BTreeMap::new(),
+            sources: vec![json!({ "answered_rows": answered_rows })],
+            model: Value::Null,
+        };
+        let (all_answered, some_bare) = (preparation(Value::Null), preparation(json!([])));
+
+        assert!(some_bare.repeats(&all_answered, &config(0.0)));
+        assert!(!some_bare.repeats(&all_answered, &config(1.0)));
+        assert!(!all_answered.repeats(&some_bare, &config(1.0)));
+    }
+}
