@@ -1,8 +1,8 @@
 """A reward for questions that are answered with SQL: 1 if the completion's query gives the rows of the right one.
 
 The field `context` (or `schema`) of a problem's row has the statements that create its tables, and `reference` is the
-right query. Both queries run with SQLite, in memory. Tables that the statements leave empty get made-up rows, with values that the
-right query compares with. The order of the rows counts where the right query has ORDER BY.
+right query. Both queries run with SQLite, in memory. Tables that the statements leave empty get made-up rows, with
+values that the right query compares with. The order of the rows counts where the right query has ORDER BY.
 """
 
 from __future__ import annotations

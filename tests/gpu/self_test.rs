@@ -307,8 +307,8 @@ fn with_stride(kernel: &str, addition: &str, stride: usize, wrong_stride: usize)
 }
 
 #[test]
-#[ignore = "slow; .ci/run runs it"]
-fn slow_a_top_k_kernel_that_is_wrong_only_after_its_first_round_is_noticed() {
+#[ignore = "slow; .ci/nightly runs it"]
+fn slow_a_defect_after_the_first_round_of_a_top_k_kernel_is_noticed() {
     let one_round = bench_of_family(&json!({ "vocab_size": 2304 }));
     let many_rounds = bench_of_family(&json!({ "vocab_size": 151_936 }));
     let run = |ptx: &str, bench: &Bench| {

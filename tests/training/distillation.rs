@@ -98,15 +98,16 @@ fn a_policy_may_sample_padding_ids_that_its_teacher_lacks() {
     bench.write_weights(7);
 
     let common = ["--set=teacher.source=teacher", "--set=run.steps=1"];
-    for (name, loss) in [
-        ("sampled", "--set=teacher.weight=1"),
-        ("top", "--set=teacher.top_k=4"),
+    // A sampled padding id counts as impossible, whereas the top tokens merge it with the rest.
+    for (name, loss, least_kl) in [
+        ("sampled", "--set=teacher.weight=1", 1.0),
+        ("top", "--set=teacher.top_k=4", 0.0),
     ] {
         let run = bench.up(name, &[&SHORT[..], &common, &[loss]].concat());
         let summary = run.finish().summary();
         let learner = bench.steps(name)[0].learner.unwrap();
         assert!(
-            learner.teacher_kl > 1.0 && learner.grad_norm > 0.0,
+            learner.teacher_kl > least_kl && learner.grad_norm > 0.0,
             "{learner:?}"
         );
         assert_eq!(summary["teacher_kl"]["last_step"], 1);
