@@ -4,12 +4,13 @@
 //! - `arguments` finds the run that an argument names, `policy` loads a model, and `lines` reads
 //!   JSON Lines.
 //! - `cluster` connects the processes of a run.
-//! - `allocator`, `invocation`, `logging` and `shutdown` concern this process as a whole.
+//! - `allocator`, `cpu_threads`, `invocation`, `logging` and `shutdown` concern this process as a whole.
 
 mod allocator;
 mod arguments;
 mod cluster;
 mod commands;
+mod cpu_threads;
 mod invocation;
 mod lines;
 mod logging;
@@ -50,6 +51,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
     Reference of all config keys: tina check --keys\n\
     Log level: TINA_LOG=debug tina ... (or warn, info, tina_learner=trace)\n\
     CPU instruction set: TINA_CPU=avx2 tina ... (or portable, avx512, avx512-bf16, amx) [default: the fastest]\n\
+    CPU threads: run.threads in a config, or RAYON_NUM_THREADS=8 tina ... [default: one for each available CPU]\n\
     Exit status: 0 done, 1 failed, 2 invalid arguments, 3 stopped before it was done"
 )]
 struct Cli {
@@ -107,6 +109,9 @@ fn main() -> ExitCode {
     tina_base::build::set_source_digest(env!("TINA_SOURCE_DIGEST"));
     shutdown::exit_on_broken_pipe();
     let Cli { command } = parse_arguments().unwrap_or_else(|error| error.exit());
+    if let Err(malformed) = tina_model::kernels::thread_pool::threads_in_environment() {
+        eprintln!("warning: {malformed}");
+    }
     let checked = tina_model::kernels::check_simd_level().map_err(Failure::from);
     match checked.and_then(|_| execute(command)) {
         Ok(()) => ExitCode::SUCCESS,

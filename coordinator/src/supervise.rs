@@ -24,7 +24,8 @@ use tina_net::{
 use tina_proto::v1::{RunStatus, WorkerState};
 use tina_run::logs::{last_lines, open_log};
 use tokio::{
-    process::{Child, Command},
+    io::AsyncWriteExt as _,
+    process::{Child, ChildStdin, Command},
     sync::{mpsc, watch},
     task::JoinHandle,
     time::{sleep, timeout},
@@ -84,6 +85,8 @@ pub(crate) struct ProcessSpec {
     /// worker. The value is passed in an environment variable, never as an argument.
     pub(crate) token: Option<String>,
     pub(crate) log: PathBuf,
+    /// The number of CPU threads that the process may use now. It reads them from its standard input.
+    pub(crate) thread_share: Option<watch::Receiver<usize>>,
 }
 
 #[derive(Clone, Debug)]
@@ -319,7 +322,25 @@ fn spawn(role: &ProcessSpec) -> std::io::Result<Child> {
     if std::env::var_os(INTERFACE_VARIABLE).is_none() {
         command.env(INTERFACE_VARIABLE, "lo");
     }
-    command.spawn()
+
+    let Some(share) = &role.thread_share else {
+        return command.spawn();
+    };
+    let mut child = command.stdin(Stdio::piped()).spawn()?;
+    if let Some(input) = child.stdin.take() {
+        threads::spawn(send_thread_shares(share.clone(), input));
+    }
+    Ok(child)
+}
+
+/// Writes the current share and each later one as a line, until the process or the run is gone.
+async fn send_thread_shares(mut share: watch::Receiver<usize>, mut input: ChildStdin) {
+    loop {
+        let line = format!("{}\n", *share.borrow_and_update());
+        if input.write_all(line.as_bytes()).await.is_err() || share.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 async fn end(child: &mut Child, now: &CancellationToken) {
@@ -393,6 +414,7 @@ mod tests {
             args: vec!["-c".into(), script.into()],
             token: Some("secret".into()),
             log: folder.join("logs/role.log"),
+            thread_share: None,
         }
     }
 

@@ -312,6 +312,6 @@ pub(crate) fn device_info(device: DeviceName, numerics: String) -> DeviceInfo {
         device,
         tina_model::gpu_name(device),
         numerics,
-        tina_model::kernels::thread_pool::threads(),
+        tina_model::kernels::thread_pool::max_threads(),
     )
 }

@@ -7,4 +7,5 @@ mod learner_ranks;
 mod membership;
 mod pipelining;
 mod scaling;
+mod threads;
 mod training;

@@ -22,6 +22,7 @@ NEVER_DRAWN = (
 
 # A type doesn't say which texts and lists make sense. The numbers here keep a run small.
 EXAMPLES: dict[str, list[Any]] = {
+    "run.threads": [1, 2, 3],
     "run.trackers": [["tensorboard"]],
     "model.source": ["model"],
     "data.source": ["problems.jsonl", "other.jsonl"],

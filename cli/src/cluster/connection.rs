@@ -20,7 +20,7 @@ use tina_run::{
 };
 use tokio::time::Instant;
 
-use crate::{Failure, arguments::run_folder};
+use crate::{Failure, arguments::run_folder, cpu_threads::SharedThreads};
 
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long, by default, a learner or rollout worker started with `--run` waits for the coordinator to write its
@@ -155,6 +155,8 @@ pub(crate) struct Join {
     credentials: Credentials,
     #[command(flatten)]
     pub(crate) reconnect: Reconnect,
+    #[command(flatten)]
+    pub(crate) threads: SharedThreads,
     /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) exit_with_parent: Option<u32>,

@@ -17,7 +17,7 @@ use tina_prepare::{Fallbacks, LocalDevices, StartFrom, explain_config, resolve_s
 use tina_results::{advice::notes::percent, words};
 use tina_scoring::python::inspection::check_functions;
 
-use crate::{Failure, block_on};
+use crate::{Failure, block_on, cpu_threads};
 
 /// The size of the square matrices in the GPU benchmark, large enough to saturate a big GPU.
 const BENCHMARK_MATRIX_SIZE: usize = 4096;
@@ -156,6 +156,9 @@ fn check_reward_functions(config: &RunConfig) -> Result<(), Failure> {
 
 fn warn_of_settings(config: &RunConfig) {
     if let Some(warning) = tina_trackers::missing_tracker_warning(config) {
+        eprintln!("warning: {warning}");
+    }
+    for warning in cpu_threads::warnings(config) {
         eprintln!("warning: {warning}");
     }
     if let Some(warning) = config.nccl_warning() {

@@ -11,7 +11,7 @@ use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_prepare::load_config;
 use tina_reward::calls::display_reference;
 
-use crate::Failure;
+use crate::{Failure, cpu_threads};
 
 /// The number of rendered prompts that `tina data` shows.
 const SHOWN: usize = 3;
@@ -92,6 +92,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         &args.config,
         &overrides_with_devices(&args.devices, &args.sets),
     )?;
+    cpu_threads::follow(&config);
     let source: ModelSource = config.model.source.parse()?;
     let mut text = tina_model::open_text(&source)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;

@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::show::RunDashboard;
 use crate::{
-    Failure, arguments,
+    Failure, arguments, cpu_threads,
     logging::{self, RunLog},
     shutdown::{self, Stopped},
 };
@@ -130,6 +130,7 @@ async fn drive(args: &Args, to_caller: &EventSender) -> Result<(), Failure> {
 
     let (events, received) = mpsc::unbounded_channel();
     let (log, dashboard) = (logging::to_run_log(), RunDashboard::from_config(&config)?);
+    cpu_threads::follow(&config);
     let shown = threads::spawn(show(received, log, dashboard, to_caller.clone()));
     let options = CoordinatorOptions {
         start: StartOptions {

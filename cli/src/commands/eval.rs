@@ -23,7 +23,7 @@ use super::data::print_note;
 use crate::{
     Failure,
     arguments::{self, UsageError},
-    invocation,
+    cpu_threads, invocation,
     shutdown::{self, Stopped},
     terminal::run_display::RunDisplay,
 };
@@ -293,6 +293,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
     let planned = Arc::new(OnceLock::new());
     let view = RunDisplay::for_evaluation(args.json, planned.clone(), options.launch);
+    cpu_threads::follow(&options.config);
+    if !options.launch {
+        cpu_threads::warn_of_manual_processes(&options.config);
+    }
     let plan = |plan| drop(planned.set(plan));
     let evaluated = view.during(|events, stops| evaluate(options, plan, events, stops));
     let evaluated = match evaluated.await {

@@ -48,6 +48,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
+    join.threads.follow()?;
     let coordinator = join.client_options(Role::Learner).await?;
     let mut options = LearnerOptions::new(coordinator, join.id(Role::Learner)?);
     options.device = join.device;

@@ -16,6 +16,7 @@ use crate::{
         colocation::{self, Shutdown},
         connection::{Credentials, Reconnect},
     },
+    cpu_threads::SharedThreads,
     shutdown,
 };
 
@@ -38,6 +39,8 @@ pub(crate) struct Args {
     credentials: Credentials,
     #[command(flatten)]
     reconnect: Reconnect,
+    #[command(flatten)]
+    threads: SharedThreads,
     /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     exit_with_parent: Option<u32>,
@@ -54,6 +57,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
+    args.threads.follow()?;
     let run_dir = args.run.as_deref().map(run_folder);
     let rank0 = match (&args.learner, &run_dir) {
         (Some(url), _) => Rank0::At(url.clone()),

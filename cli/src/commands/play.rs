@@ -22,7 +22,7 @@ use tina_serve::{
 };
 use tokio::sync::mpsc;
 
-use crate::{Failure, arguments, policy};
+use crate::{Failure, arguments, cpu_threads, policy};
 
 /// Roll out episodes in an environment without training, and print their transcripts
 #[derive(Clone, Debug, clap::Args)]
@@ -122,6 +122,7 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     if !config.has_environment() {
         return Err(NoEnvironment(args.target.clone()).into());
     }
+    cpu_threads::follow(&config);
     config.check_programs_and_keys(&config_file)?;
     let adapter = match &run {
         Some(run) => {

@@ -19,7 +19,7 @@ use tina_reward::{
 };
 use tina_scoring::{CompletionToScore, Scorer};
 
-use crate::{Failure, arguments, lines};
+use crate::{Failure, arguments, cpu_threads, lines};
 
 /// Score completions with a config's rewards, without a run: reads JSON lines, prints each reward's
 /// value
@@ -46,6 +46,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut config = load_config(&args.config, &args.sets)?;
+    cpu_threads::follow(&config);
     if config.has_environment() {
         let name = args.config.display();
         return Err(format!(

@@ -49,6 +49,7 @@ impl Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
+    join.threads.follow()?;
     let options = WorkerOptions {
         device: join.device,
         slots: args.slots,

@@ -15,7 +15,10 @@ use tina_results::{Completion, RewardValue, questions, statistics::Estimate, wor
 use tina_reward::calls::display_reference;
 use tina_scoring::TestCheck;
 
-use crate::{Failure, arguments, invocation, shutdown::Stopped, terminal::run_display::RunDisplay};
+use crate::{
+    Failure, arguments, cpu_threads, invocation, shutdown::Stopped,
+    terminal::run_display::RunDisplay,
+};
 
 /// The number of example completions that `tina try` prints.
 const SHOWN: usize = 5;
@@ -110,6 +113,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let launch = config.cluster.launch;
     let is_pure_distillation = config.is_pure_distillation();
     let view = RunDisplay::for_evaluation(args.json, Default::default(), launch);
+    cpu_threads::follow(&config);
     let options = TrialOptions { config, launch };
     let tried = view.during(|events, stops| try_out(options, events, stops));
     let trial = match tried.await {

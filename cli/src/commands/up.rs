@@ -16,7 +16,7 @@ use self::fork::ForkArgument;
 use crate::{
     Failure, arguments,
     cluster::{join_file::JoinFile, remote_workers},
-    invocation, logging,
+    cpu_threads, invocation, logging,
     shutdown::Stopped,
     terminal::{progress::Progress, run_display::RunDisplay},
 };
@@ -142,6 +142,10 @@ async fn coordinator_options(
         (None, None) => StartFrom::Scratch,
     };
     let Settings { config, choices } = resolve_settings(&args.config, &sets, from, say)?;
+    cpu_threads::follow(&config);
+    if processes != Processes::All || !config.cluster.launch {
+        cpu_threads::warn_of_manual_processes(&config);
+    }
     arguments::check_rewards(&config, &args.config).await?;
 
     let resume = resumed.is_some();

@@ -346,6 +346,11 @@ impl EventLoop {
         while let Some(event) = self.pending.pop_front() {
             let now = self.reporter.now();
             self.scheduler.handle(now, event, &mut commands);
+            // A process should have its threads before it gets the work.
+            self.processes
+                .launcher
+                .thread_shares
+                .update(&self.scheduler);
             let policy = self.scheduler.policy();
             let is_first = self.policies.current().is_none();
             // The commands may start a weight sync, so the adapter must be in memory first.

@@ -6,12 +6,16 @@ use std::path::PathBuf;
 
 use tina_base::{Role, device::DeviceName};
 use tina_config::{Backend, RunConfig};
+use tina_model::kernels::thread_pool::ThreadCount;
 use tina_net::{auth::role_token, tls::read_pem};
 use tina_prepare::Fallbacks;
 use tina_run::folder::RunFolder;
 use tina_scheduler::{LocalWorker, WorkerOrigin};
 
-use super::{CoordinatorError, PreparedRun};
+use super::{
+    CoordinatorError, PreparedRun,
+    thread_shares::{Duties, ThreadShares},
+};
 use crate::{
     services::{ServiceError, Services},
     supervise::ProcessSpec,
@@ -54,6 +58,7 @@ pub(super) struct Launcher {
     run_id: String,
     url: String,
     secret: Option<String>,
+    pub(super) thread_shares: ThreadShares,
 }
 
 impl Launcher {
@@ -70,12 +75,13 @@ impl Launcher {
             run_id: run_id.to_owned(),
             url: services.listener.local_url(),
             secret: services.secret.clone(),
+            thread_shares: ThreadShares::new(ThreadCount::new(prepared.config.run.threads)),
         }
     }
 
     /// Lists the processes that start with the run. The list is empty if the user starts them manually.
     pub(super) fn processes(
-        &self,
+        &mut self,
         prepared: &PreparedRun,
     ) -> Result<Vec<ProcessSpec>, CoordinatorError> {
         let mut processes = Vec::new();
@@ -93,10 +99,16 @@ impl Launcher {
             if let Some(worker) = *worker {
                 self.add_worker(&mut process, worker);
             }
+            let duties = Duties {
+                device,
+                trains: true,
+                worker: worker.map(LocalWorker::id_of),
+            };
+            self.thread_shares.add(&mut process, duties);
             processes.push(process);
         }
 
-        let workers = self.config.rollout.workers.iter().enumerate();
+        let workers = self.config.rollout.workers.clone().into_iter().enumerate();
         for (index, worker) in workers.filter(|(index, _)| !colocated.contains(&Some(*index))) {
             processes.push(self.worker(&LocalWorker::id_of(index), worker.device)?);
         }
@@ -111,9 +123,20 @@ impl Launcher {
         device
     }
 
-    pub(super) fn worker(&self, id: &str, device: DeviceName) -> Result<ProcessSpec, ServiceError> {
+    pub(super) fn worker(
+        &mut self,
+        id: &str,
+        device: DeviceName,
+    ) -> Result<ProcessSpec, ServiceError> {
         let args = ["rollout-worker", "--coordinator", &self.url, "--id", id];
-        self.process(Role::Worker, id, device, &args)
+        let mut process = self.process(Role::Worker, id, device, &args)?;
+        let duties = Duties {
+            device,
+            trains: false,
+            worker: Some(id.to_owned()),
+        };
+        self.thread_shares.add(&mut process, duties);
+        Ok(process)
     }
 
     fn learner(&self) -> Result<ProcessSpec, ServiceError> {
@@ -186,6 +209,7 @@ impl Launcher {
                 .as_deref()
                 .map(|secret| role_token(secret, role)),
             log: RunFolder::log_in(&self.run_dir, name),
+            thread_share: None,
         })
     }
 }

@@ -11,6 +11,7 @@
 //! - `roles` holds the gRPC streams to the workers and the learner.
 //! - `batch` makes the messages of a step's batch for the learner.
 //! - `policies` manages the adapters.
+//! - `thread_shares` divides the CPU threads among the local processes.
 //! - `reporter` records steps, evaluations and costs, and publishes them as `events`.
 //!
 //! `plan` derives limits from the config and the model. `provenance` stores what the run and its
@@ -38,6 +39,7 @@ mod round_tasks;
 mod save_schedule;
 mod shutdown;
 mod suites;
+mod thread_shares;
 
 use std::sync::Arc;
 
@@ -98,7 +100,7 @@ pub(crate) fn drive(
         let (inbound, mut arrivals) = mpsc::channel(1024);
         let spec = run_spec(&prepared, &folder, &resumed.run_id, longest, prefixes);
         let shared = shared_state(&prepared, spec, inbound, reports, &record, journal.clone());
-        let launcher = Launcher::new(&prepared, &folder, &resumed.run_id, &services);
+        let mut launcher = Launcher::new(&prepared, &folder, &resumed.run_id, &services);
         let processes = launcher.processes(&prepared).inspect_err(failed)?;
         let serving = serve(&prepared, &folder, services, &shared, &events);
         let server = serving.await.inspect_err(failed)?;

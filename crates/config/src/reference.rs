@@ -266,7 +266,7 @@ mod tests {
             learner.full_entropy learner.keep_checkpoints learner.max_logprob_mismatch learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
             learner.ranks_listen learner.schedule_steps learner.warmup_steps model.backend reward.input_price \
             reward.interpreter reward.key_env reward.memory_mb reward.output_price reward.sandbox reward.slots reward.start_timeout_s reward.timeout_s reward.url run.dir run.keep_every \
-            run.keep_last run.max_hours run.max_reward_outage_s run.max_steps_without_signal run.name run.steps run.store run.trackers \
+            run.keep_last run.max_hours run.max_reward_outage_s run.max_steps_without_signal run.name run.steps run.store run.threads run.trackers \
             sft.evaluate sweep.halving sweep.vary teacher.key_env teacher.url";
         let mut found = std::collections::BTreeSet::new();
         for (section, key) in RunConfig::schema() {

@@ -68,6 +68,11 @@ section! {
         #[unit = "hours"]
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
+        /// Number of CPU threads on this machine. The learner and the workers that the run starts divide
+        /// them among those that are computing. Unset: one for each available CPU, or RAYON_NUM_THREADS in
+        /// each process. Processes that you start by hand ignore this key (docs/cpu.md).
+        #[range = 1..=4096]
+        threads: Option<u32> = None;
         /// Experiment trackers to log metrics to. Each gets a subfolder of the run's folder. `wandb`
         /// needs the Python package of that name (docs/trackers.md).
         trackers: Vec<Tracker> = Vec::new();

@@ -39,6 +39,22 @@ impl Scheduler {
         }
     }
 
+    /// Whether the learner is loading its model or training.
+    pub fn is_learner_computing(&self) -> bool {
+        let learner = self.learner.as_ref();
+        learner.is_some_and(|learner| !learner.is_idle())
+    }
+
+    /// Whether this worker is loading a model or an adapter, or is sampling.
+    pub fn is_worker_computing(&self, id: &str) -> bool {
+        let Some(worker) = self.workers.with_id(id) else {
+            return false;
+        };
+        let is_loading = worker.model_digest.is_none() || worker.loading_since.is_some();
+        let has_work = is_loading || !worker.in_flight.is_empty();
+        has_work && worker.refused.is_none() && !self.is_unresponsive(worker)
+    }
+
     /// The scheduler's part of a status report.
     pub fn snapshot(&self) -> v1::RunStatus {
         let round = self.rounds.open.values().find(|round| !round.is_complete());

@@ -741,6 +741,30 @@ fn a_second_worker_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew(
 }
 
 #[test]
+fn a_worker_and_the_learner_compute_in_turns() {
+    let computing = |fixture: &SchedulerFixture| {
+        let scheduler = &fixture.scheduler;
+        [
+            scheduler.is_worker_computing("w"),
+            scheduler.is_learner_computing(),
+        ]
+    };
+    let mut fixture = SchedulerFixture::new(plan());
+    assert_eq!(computing(&fixture), [false, false]);
+    fixture.worker_joins_as("w", 0, 64, "cpu-x");
+    assert_eq!(computing(&fixture), [false, false]);
+
+    fixture.learner_joins();
+    assert_eq!(computing(&fixture), [true, false], "it loads the adapter");
+    fixture.loads(0, version(0), &[-1.0, -2.0]);
+    assert_eq!(computing(&fixture), [true, false], "it samples");
+    fixture.samples_are_done();
+    assert_eq!(computing(&fixture), [false, true]);
+    fixture.step_is_learned(1);
+    assert_eq!(computing(&fixture), [true, false]);
+}
+
+#[test]
 fn workers_wait_only_while_the_learner_computes() {
     let mut fixture = SchedulerFixture::new(plan());
     fixture.worker_joins(0, 64, "cpu-x");

@@ -4,7 +4,8 @@ use std::env::consts::{ARCH, OS};
 
 use tina_model::kernels::{
     matmul::{self, MatrixUnit},
-    simd_level, thread_pool,
+    simd_level,
+    thread_pool::{self, ThreadCount},
 };
 use tina_reward::code::Code;
 use tina_scoring::sandbox::{OpenError, Sandbox};
@@ -23,6 +24,7 @@ pub(super) fn check() -> Vec<Finding> {
         .map(|disk| disk.f_bavail * disk.f_frsize);
     vec![
         cpu(),
+        threads(),
         space("memory", memory, QUICKSTART_MEMORY, "available"),
         space("disk", disk, QUICKSTART_DISK, "free in the current folder"),
         hub(),
@@ -30,16 +32,15 @@ pub(super) fn check() -> Vec<Finding> {
 }
 
 fn cpu() -> Finding {
-    let threads = thread_pool::threads();
     let name = tina_net::device_info(
         tina_base::device::DeviceName::Cpu,
         None,
         String::new(),
-        threads,
+        thread_pool::max_threads(),
     )
     .name;
     let level = simd_level().name();
-    let mut detail = format!("{name}, {threads} threads, {OS} on {ARCH}; kernels: {level}");
+    let mut detail = format!("{name}, {OS} on {ARCH}; kernels: {level}");
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx512vnni") || is_x86_feature_detected!("avxvnni") {
         detail += "; has VNNI";
@@ -61,6 +62,20 @@ fn cpu() -> Finding {
         );
     }
     Finding::new("CPU", Status::Ok, detail)
+}
+
+fn threads() -> Finding {
+    let count = ThreadCount::new(None);
+    let cpus = thread_pool::available_cpus();
+    if let Err(malformed) = thread_pool::threads_in_environment() {
+        return Finding::new("threads", Status::Warning, format!("{count}. {malformed}"));
+    }
+    if count.threads > cpus {
+        let detail =
+            format!("{count}, but only {cpus} can run at a time; lower or unset the variable");
+        return Finding::new("threads", Status::Warning, detail);
+    }
+    Finding::new("threads", Status::Ok, count.to_string())
 }
 
 fn space(name: &str, bytes: Option<u64>, needed: u64, state: &str) -> Finding {

@@ -66,11 +66,11 @@ pub(super) fn pass_memory(
     working += F32 * (pages + (rows + shape.seen.div_ceil(CHUNK)) * heads.query_row());
     if let Some(net) = &config.recurrent {
         let scratch = net.heads.map_or(0, |heads| heads.backward_scratch(rows));
-        working += F32 * thread_pool::threads() * scratch;
+        working += F32 * thread_pool::max_threads() * scratch;
     }
     // Each thread has buffers for one row's exponentials and for the token IDs that survive top-k
     // and top-p.
-    let scratch = thread_pool::threads() * vocab * (F32 + size_of::<u32>());
+    let scratch = thread_pool::max_threads() * vocab * (F32 + size_of::<u32>());
     PassMemory {
         weights,
         layers: config.layers,

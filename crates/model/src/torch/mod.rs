@@ -33,6 +33,8 @@ struct TorchModel {
     process: Arc<Process>,
     hardware: Hardware,
     vocab_size: usize,
+    /// The number of CPU threads that PyTorch was last told to use.
+    threads: Mutex<usize>,
     /// This changes if the model overflows in f16, and is loaded again in f32.
     loaded: Arc<Mutex<Loaded>>,
     /// There is one for each shortcut that the model doesn't allow, and for an overflow at load.
@@ -109,11 +111,12 @@ pub(crate) fn load(
         ));
     };
     let process = Process::start_with_progress(operations::record)?;
+    let threads = thread_pool::threads();
     let arguments = json!({
         "folder": folder.to_string_lossy(),
         "device": hardware.to_string(),
         "dtype": options.dtype.as_str(),
-        "threads": thread_pool::threads(),
+        "threads": threads,
     });
     let LoadReply { loaded, warnings } = process.call("load", &arguments, &[])?.parse()?;
     tracing::info!(
@@ -126,6 +129,7 @@ pub(crate) fn load(
         process,
         hardware,
         vocab_size: config.vocab_size,
+        threads: Mutex::new(threads),
         loaded: Arc::new(Mutex::new(loaded)),
         warnings,
     }))
@@ -139,6 +143,7 @@ impl TorchModel {
     /// Makes a call that runs the model. Any such call may fall back to something slower, also if it
     /// fails afterwards: to f32 after an overflow, or to a decoding step that isn't compiled.
     fn compute(&self, name: &str, arguments: &Value, payload: &[u8]) -> Result<Reply> {
+        self.follow_thread_pool()?;
         let reply = self.process.call(name, arguments, payload);
 
         let warnings: Vec<String> = self
@@ -157,6 +162,18 @@ impl TorchModel {
             late_warnings::add(warning);
         }
         Ok(reply?)
+    }
+
+    /// Gives PyTorch as many threads as this process may use now.
+    fn follow_thread_pool(&self) -> Result<()> {
+        let mut told = lock(&self.threads);
+        let threads = thread_pool::threads();
+        if *told != threads {
+            let arguments = json!({"threads": threads});
+            self.process.call("set_threads", &arguments, &[])?;
+            *told = threads;
+        }
+        Ok(())
     }
 
     /// Returns the number of an adapter in the process. It is sent there on first use.

@@ -72,8 +72,11 @@ class Calls:
     def describe(self, folder: str) -> dict[str, Any]:
         return loading.describe(folder)
 
-    def load(self, folder: str, device: str, dtype: str, threads: int) -> dict[str, Any]:
+    def set_threads(self, threads: int) -> None:
         torch.set_num_threads(threads)
+
+    def load(self, folder: str, device: str, dtype: str, threads: int) -> dict[str, Any]:
+        self.set_threads(threads)
         self.folder = folder
         self.device = devices.open_device(device)
         with contextlib.suppress(Overflow):
