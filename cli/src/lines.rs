@@ -48,10 +48,6 @@ pub(crate) enum LineError {
     },
     #[error("{name:?} must be a list of token ids, such as [1, 2]")]
     NotTokenIds { name: String },
-    #[error(
-        "{OLDER_REFERENCE:?} is the older name of {REFERENCE:?}, and they differ; remove one of them"
-    )]
-    DifferentReferences,
 }
 
 /// The fields of one JSON line. A null field is treated as missing.
@@ -121,14 +117,11 @@ impl Line {
 
     /// Reads the reference answer, under either name. A list means that any of its items is correct.
     pub(crate) fn reference(&self) -> Result<ReferenceAnswer, LineError> {
-        if self.get(OLDER_REFERENCE).is_none() {
-            return self.reference_in(REFERENCE);
+        // A line that has the older name may use the newer one for something else.
+        if self.get(OLDER_REFERENCE).is_some() {
+            return self.reference_in(OLDER_REFERENCE);
         }
-        let older = self.reference_in(OLDER_REFERENCE)?;
-        if self.get(REFERENCE).is_some() && self.reference_in(REFERENCE)?.text() != older.text() {
-            return Err(LineError::DifferentReferences);
-        }
-        Ok(older)
+        self.reference_in(REFERENCE)
     }
 
     fn reference_in(&self, name: &str) -> Result<ReferenceAnswer, LineError> {

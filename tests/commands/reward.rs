@@ -57,15 +57,12 @@ fn a_file_is_scored_group_by_group() {
 }
 
 #[test]
-fn a_line_with_two_different_references_is_refused() {
-    let line = r#"{"completion": "so 7", "reference": 7, "gold": 8, "tokens": 2}"#;
+fn a_line_with_gold_may_use_reference_for_something_else() {
+    let line = r#"{"completion": "so 7", "reference": "Smith 2019", "gold": 7, "tokens": 2}"#;
     let output = reward(CONFIG, &[], line);
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success());
-    assert!(
-        error.contains("line 1") && error.contains("they differ"),
-        "{error}"
-    );
+    assert!(output.status.success(), "{output:?}");
+    let reply: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(reply["correct"], true);
 }
 
 #[test]

@@ -158,8 +158,8 @@ fn bare_prompts_are_all_trained_on_and_nothing_is_evaluated() {
 #[test]
 fn a_misspelt_answer_field_of_one_source_is_an_error() {
     let bench = bench_with_answers(24);
-    let row = r#"{"question": "say more", "solution": "more"}"#;
-    fs::write(bench.path("other.jsonl"), row).unwrap();
+    let answered = |n| format!("{{\"question\": \"say more {n}\", \"solution\": \"more\"}}\n");
+    fs::write(bench.path("other.jsonl"), answered(0)).unwrap();
     let mix = |keys: &str| {
         let sources =
             format!("sources = [{{source = 'rows.jsonl'}}, {{source = 'other.jsonl'{keys}}}]");
@@ -180,6 +180,13 @@ fn a_misspelt_answer_field_of_one_source_is_an_error() {
             "solution",
         ],
     );
+
+    // Fields are guessed from the first rows, but a later row may be the first with an answer.
+    let bare = (0..150).map(|n| format!("{{\"question\": \"say {n} again\"}}\n"));
+    let rows: String = bare.chain([answered(1)]).collect();
+    fs::write(bench.path("other.jsonl"), rows).unwrap();
+    mix(", answer_field = 'solution'");
+    output(&bench, "data run.toml", 0);
 }
 
 #[test]

@@ -151,18 +151,16 @@ mod tests {
     }
 
     #[test]
-    fn the_older_name_of_the_reference_works_unless_the_two_differ() {
+    fn the_older_name_of_the_reference_works_and_takes_precedence() {
         for fields in [
             r#""gold": 2"#,
-            r#""gold": "2", "reference": 2"#,
+            r#""gold": "2", "reference": {"author": "Smith"}"#,
             r#""gold": null, "reference": 2"#,
         ] {
             let judged = replied(&format!(r#"{{{fields}, "completion": "It is 2."}}"#));
             assert_eq!(judged["verdict"], true, "{fields}");
             assert_eq!([&judged["reference"], &judged["gold"]], ["number"; 2]);
         }
-        let unread = replied(r#"{"gold": 2, "reference": 3, "completion": "It is 2."}"#);
-        assert!(unread["error"].as_str().unwrap().contains("they differ"));
     }
 
     #[test]

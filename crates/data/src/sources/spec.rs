@@ -99,6 +99,7 @@ impl SourceSpec {
         // No reward scores these examples, so they need an answer only as their target.
         spec.format.rewards.clear();
         spec.format.needs_answer = has_answers_as_targets(config);
+        spec.format.needs_answer_field = false;
         spec.prefix = Some("sft".to_owned());
         Ok(Some(spec))
     }

@@ -120,6 +120,7 @@ fn stream_rows(
     let filter_fields = format.filter.iter().map(|_| AtomicBool::default());
     let mut reader = RowReader {
         filter_fields: filter_fields.collect(),
+        lacks_answer_field: AtomicBool::new(format.needs_answer_field),
         labels: LabelCounts::default(),
         format: &format,
         report: SourceReport {
@@ -188,9 +189,6 @@ fn check_named_fields(
     // A row without this field has an empty target, so a wrong name wouldn't cause any bad row.
     let optional =
         target::may_lack_target(format).then_some((&format.answer_field, "answer_field"));
-    let own = format
-        .needs_answer_field
-        .then_some((&format.answer_field, "sources.answer_field"));
     let questions = format.question_fields.iter();
     let questions = questions.map(|name| (name, "question_fields"));
     let tests = format
@@ -204,7 +202,6 @@ fn check_named_fields(
         .chain(tests)
         .chain(contexts)
         .chain(optional)
-        .chain(own)
         .chain(
             format
                 .answer_fields
@@ -215,10 +212,13 @@ fn check_named_fields(
     let Some((name, key)) = named.find(is_missing) else {
         return Ok(());
     };
-    let names = fields.names.join(", ");
-    let message =
-        format!("no row has the field {name:?} (data.{key}); the available fields are {names}");
+    let message = missing_field(name, key, fields);
     Err(DataError::source(source.to_string(), message))
+}
+
+fn missing_field(name: &str, key: &str, fields: &Fields) -> String {
+    let names = fields.names.join(", ");
+    format!("no row has the field {name:?} (data.{key}); the available fields are {names}")
 }
 
 /// Converts the rows of a source to examples.
@@ -228,6 +228,8 @@ struct RowReader<'a> {
     labels: LabelCounts,
     /// For each filter, whether any row so far had the filter's field.
     filter_fields: Vec<AtomicBool>,
+    /// Whether some row must have the answer field, and none so far had it.
+    lacks_answer_field: AtomicBool,
 }
 
 /// The result of converting one row.
@@ -262,6 +264,10 @@ impl RowReader<'_> {
         if report.bad > 0 && bad_rows == BadRows::Fail {
             let list = list_bad_rows(&report.first_bad, report.bad);
             return Err(DataError::Other(list + &warnings));
+        }
+        if self.lacks_answer_field.into_inner() {
+            let error = missing_field(&self.format.answer_field, "sources.answer_field", fields);
+            return Err(DataError::source(report.source, error));
         }
         let mut filters = self.format.filter.iter().zip(&self.filter_fields);
         match filters.find(|(_, there)| !there.load(Ordering::Relaxed)) {
@@ -361,6 +367,12 @@ impl RowReader<'_> {
             if !there.load(Ordering::Relaxed) && field(row, filter.field()).is_some() {
                 there.store(true, Ordering::Relaxed);
             }
+        }
+        let lacks_answer_field = &self.lacks_answer_field;
+        if lacks_answer_field.load(Ordering::Relaxed)
+            && field(row, &self.format.answer_field).is_some()
+        {
+            lacks_answer_field.store(false, Ordering::Relaxed);
         }
         self.format.filter.iter().all(|filter| filter.keeps(row))
     }

@@ -49,9 +49,9 @@ impl ScoringInput {
         let mut request = json!({
             "completion": completion.program_text,
             "final_answer": answer.trim(),
-            "reference": reference,
             // Programs may still read this older name.
             "gold": reference,
+            "reference": reference,
             "prompt": view.reply.prompt(),
             "tokens": view.tokens.count(),
             "truncated": view.truncated,
