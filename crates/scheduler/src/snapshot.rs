@@ -39,10 +39,10 @@ impl Scheduler {
         }
     }
 
-    /// Whether the learner is loading its model or training.
+    /// Whether the learner is loading its model or training, and isn't waiting for a judge's ranking.
     pub fn is_learner_computing(&self) -> bool {
         let learner = self.learner.as_ref();
-        learner.is_some_and(|learner| !learner.is_idle())
+        learner.is_some_and(|learner| !learner.is_idle()) && !self.timeline.is_ranking
     }
 
     /// Whether this worker is loading a model or an adapter, or is sampling.

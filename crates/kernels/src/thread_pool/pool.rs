@@ -4,6 +4,7 @@ use std::{
     any::Any,
     cell::UnsafeCell,
     hint::spin_loop,
+    ops::Range,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::{
         Condvar, Mutex, PoisonError,
@@ -141,9 +142,7 @@ impl ThreadPool {
         // Using `SeqCst` here and in `Sleepers` prevents a lost wake-up: either a worker sees the
         // new loop before it sleeps, or this thread sees that the worker is asleep.
         self.state.0.fetch_add(CALL | OPEN, Ordering::SeqCst);
-        for number in self.sleepers.0.wake(threads - 1) {
-            self.spawn_worker(number + 1);
-        }
+        self.spawn_workers(self.sleepers.0.wake(threads - 1));
         self.claim(job);
         self.state.0.fetch_and(!OPEN, Ordering::AcqRel);
         self.wait_for_workers();
@@ -188,14 +187,19 @@ impl ThreadPool {
         });
     }
 
-    fn spawn_worker(&'static self, number: usize) {
-        let thread = thread::Builder::new().name(format!("tina-pool-{number}"));
-        match thread.spawn(|| self.work()) {
-            Ok(_) => tracing::debug!(threads = number + 1, "started a compute thread"),
-            // The other threads do its share of the work.
-            Err(error) => {
-                tracing::warn!(%error, "could not start a compute thread; continuing with fewer threads");
+    /// Starts the workers with these indices. If the system refuses one, the pool stays smaller.
+    fn spawn_workers(&'static self, indices: Range<usize>) {
+        for index in indices.clone() {
+            // The caller of a loop is a thread too.
+            let running = index + 1;
+            let thread = thread::Builder::new().name(format!("tina-pool-{running}"));
+            if let Err(error) = thread.spawn(|| self.work()) {
+                tracing::warn!(%error, threads = running, "could not start a compute thread; continuing with fewer threads");
+                self.sleepers.0.forget(indices.end - index);
+                self.set_max_threads(running);
+                return;
             }
+            tracing::debug!(threads = running + 1, "started a compute thread");
         }
     }
 

@@ -52,6 +52,13 @@ impl Sleepers {
         new_workers
     }
 
+    /// Stops counting workers that [`Self::wake`] has asked for, but that couldn't be started.
+    pub(super) fn forget(&self, workers: usize) {
+        let mut counts = lock(&self.counts);
+        counts.workers -= workers;
+        self.awake.fetch_sub(workers, Ordering::SeqCst);
+    }
+
     /// Puts this worker to sleep until a loop wants it. `is_needed` gets the number of other workers
     /// that are awake, and can prevent that.
     pub(super) fn sleep_unless(&self, is_needed: impl FnOnce(usize) -> bool) {
