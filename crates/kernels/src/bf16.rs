@@ -2,10 +2,7 @@
 
 use half::bf16;
 
-use super::{dispatch, thread_pool};
-
-/// The number of values that one task converts.
-const TASK: usize = 32 * 1024;
+use super::{dispatch, task_size::for_each_range};
 
 /// Rounds x to the nearest bf16, with ties to even. NaN stays NaN. The `half` crate gives the same
 /// bits, but the compiler can't vectorize its implementation.
@@ -59,9 +56,7 @@ fn convert<A: Sync, B: Send>(x: &[A], out: &mut [B], convert: fn(&[A], &mut [B])
         out.len(),
         "input and output must have the same length"
     );
-    thread_pool::for_each_chunk(out, TASK, |i, out| {
-        convert(&x[i * TASK..i * TASK + out.len()], out);
-    });
+    for_each_range(out, |range, out| convert(&x[range], out));
 }
 
 #[cfg(test)]

@@ -383,6 +383,7 @@ impl Distribution {
 }
 
 /// Calls `f` for every item, on all threads. Each thread has its own scratch memory.
+#[track_caller]
 pub fn each_row<T: Send>(items: &mut [T], f: impl Fn(&mut T, &mut SamplingScratch) + Sync) {
     thread_local! {
         static SCRATCH: RefCell<SamplingScratch> = RefCell::default();

@@ -2,16 +2,12 @@
 
 use half::bf16;
 
-use super::{bf16::round, dispatch, math, thread_pool};
-
-/// The number of floats per task. With fewer, threading costs more than it saves.
-const TASK: usize = 16 * 1024;
+use super::{bf16::round, dispatch, math, task_size::for_each_range};
 
 /// Adds `x` to `out` elementwise. The slices must have the same length.
+#[track_caller]
 pub fn add(out: &mut [f32], x: &[f32]) {
-    thread_pool::for_each_chunk(out, TASK, |i, out| {
-        math::add(&x[i * TASK..][..out.len()], out)
-    });
+    for_each_range(out, |range, out| math::add(&x[range], out));
 }
 
 dispatch!(
@@ -24,8 +20,7 @@ dispatch!(
 
 /// Writes the elementwise product of `x` and `y` to `out`. The slices must have the same length.
 pub fn multiply(x: &[f32], y: &[f32], out: &mut [f32]) {
-    thread_pool::for_each_chunk(out, TASK, |i, out| {
-        let part = i * TASK..i * TASK + out.len();
+    for_each_range(out, |part, out| {
         multiply_chunk(&x[part.clone()], &y[part], out);
     });
 }

@@ -5,7 +5,8 @@
 //! therefore bit-identical in a rollout worker that decodes it in a batch, and in a learner that
 //! processes whole sequences. Matmuls always sum over K in order.
 //!
-//! - [`thread_pool`]: the threads that share the work
+//! - [`thread_pool`]: the threads that share the work; [`task_size`]: equal tasks for them
+//! - [`loop_trace`]: the time that parallel loops would take on more cores
 //! - [`operations`]: a count of finished work, which shows that a long pass isn't hung
 //! - [`matmul`]: matrix multiplication with prepacked weights (frozen weights, LoRA factors, the LM
 //!   head)
@@ -41,6 +42,7 @@ pub mod elementwise;
 #[path = "../tests/floats.rs"]
 mod floats;
 mod level;
+pub mod loop_trace;
 pub mod lora_update;
 pub mod math;
 pub mod matmul;
@@ -51,6 +53,7 @@ pub mod rounding;
 pub mod row_selection;
 pub mod rows;
 pub mod scatter;
+pub mod task_size;
 pub mod thread_pool;
 
 pub use self::{

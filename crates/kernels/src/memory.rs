@@ -5,10 +5,15 @@
 use std::ffi::{c_int, c_void};
 use std::{
     alloc::{Layout, alloc_zeroed, handle_alloc_error},
+    mem::MaybeUninit,
     ops::Range,
 };
 
+use crate::task_size::for_each_range;
+
 const HUGE: usize = 2 << 20;
+/// One thread zeroes fewer bytes in the time that it takes to start the others.
+const PARALLEL_ZEROING_BYTES: usize = 64 << 10;
 /// The allocator returns untouched pages of zeros only up to this alignment.
 const MALLOC_ALIGNMENT: usize = 16;
 
@@ -34,7 +39,7 @@ pub fn filled<T: Copy>(value: T, len: usize) -> Vec<T> {
 ///
 /// # Safety
 /// All-zero bytes must be a valid value of the type.
-pub unsafe trait ZeroBytes: Copy {}
+pub unsafe trait ZeroBytes: Copy + Send {}
 
 // SAFETY: all-zero bytes are the f32 value 0.0.
 unsafe impl ZeroBytes for f32 {}
@@ -73,6 +78,7 @@ pub fn zeros<T: ZeroBytes>(len: usize) -> Vec<T> {
 
 /// Resizes `buffer` to `n` elements with unspecified values. If it has to grow, it gets no spare
 /// capacity.
+#[track_caller]
 pub fn resize_buffer<T: ZeroBytes>(buffer: &mut Vec<T>, n: usize) {
     if buffer.capacity() < n {
         // The old memory is freed first, and its values are not copied.
@@ -84,12 +90,32 @@ pub fn resize_buffer<T: ZeroBytes>(buffer: &mut Vec<T>, n: usize) {
         buffer.truncate(n);
         return;
     }
-    // SAFETY: the capacity is at least n, and all-zero bytes are a valid `T`. `Vec::resize` is
-    // avoided because it writes elements one by one in unoptimized crates.
-    unsafe {
-        buffer.as_mut_ptr().add(before).write_bytes(0, n - before);
-        buffer.set_len(n);
+    append_zeros(buffer, n - before);
+}
+
+/// Does the same as [`zeros`] for a vector that is soon freed again. The allocator recycles such
+/// memory, and would zero it on one thread.
+#[track_caller]
+pub fn temporary_zeros<T: ZeroBytes>(len: usize) -> Vec<T> {
+    let mut new = Vec::with_capacity(len);
+    append_zeros(&mut new, len);
+    new
+}
+
+/// Fills `count` elements of the spare capacity with zeros, on all threads if there are many.
+#[track_caller]
+fn append_zeros<T: ZeroBytes>(buffer: &mut Vec<T>, count: usize) {
+    // SAFETY: the pointer is valid for the slice's length.
+    let zero =
+        |part: &mut [MaybeUninit<T>]| unsafe { part.as_mut_ptr().write_bytes(0, part.len()) };
+    let spare = &mut buffer.spare_capacity_mut()[..count];
+    if size_of_val(spare) < PARALLEL_ZEROING_BYTES {
+        zero(spare);
+    } else {
+        for_each_range(spare, |_, part| zero(part));
     }
+    // SAFETY: the new elements are all-zero bytes, which are a valid `T`.
+    unsafe { buffer.set_len(buffer.len() + count) };
 }
 
 /// Requests transparent huge pages for memory that hasn't been written yet. Systems without them
@@ -117,6 +143,7 @@ mod tests {
         for len in [0, 3, HUGE / 8, HUGE + 5] {
             assert_eq!(filled(7u32, len), vec![7u32; len]);
             assert_eq!(zeros::<f32>(len), vec![0.0; len]);
+            assert_eq!(temporary_zeros::<f32>(len), vec![0.0; len]);
         }
     }
 }

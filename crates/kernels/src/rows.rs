@@ -12,18 +12,27 @@ use super::{
     bf16::round,
     dispatch,
     math::{self, dot},
+    task_size::{for_each_range, rows_per_task, values_per_task},
     thread_pool::{self, Shared},
 };
 
-/// The approximate number of floats per task. With fewer, threading costs more than it saves.
-const TASK_FLOATS: usize = 16 * 1024;
-
-/// Calls `f(first row, number of rows)` for all rows, about [`TASK_FLOATS`] at a time.
+/// Calls `f(first row, number of rows)` for all rows, in parallel.
+#[track_caller]
 fn each_rows(rows: usize, width: usize, f: impl Fn(usize, usize) + Sync) {
-    let chunk = (TASK_FLOATS / width.max(1)).max(1);
+    let chunk = rows_per_task(rows, width);
     thread_pool::for_each(rows.div_ceil(chunk), |i| {
         let first = i * chunk;
         f(first, chunk.min(rows - first));
+    });
+}
+
+/// Calls `f(first element, number of elements)` for `len` elements, in parallel.
+#[track_caller]
+fn each_elements(len: usize, f: impl Fn(usize, usize) + Sync) {
+    let chunk = values_per_task(len);
+    thread_pool::for_each(len.div_ceil(chunk), |i| {
+        let first = i * chunk;
+        f(first, chunk.min(len - first));
     });
 }
 
@@ -214,7 +223,7 @@ pub fn gate_mul(
     };
     let len = out.len();
     let (out, rounded) = (Shared::new(out), Rounded::new(rounded));
-    each_rows(len, 1, |first, count| {
+    each_elements(len, |first, count| {
         for at in (first..first + count).step_by(ROUNDED_AT_ONCE) {
             let part = at..(first + count).min(at + ROUNDED_AT_ONCE);
             // SAFETY: tasks take disjoint elements.
@@ -292,7 +301,7 @@ fn each_gradient(
     d_up: &mut [f32],
 ) {
     let (d_gate, d_up) = (Shared::new(d_gate), Shared::new(d_up));
-    each_rows(d_out.len(), 1, |first, count| {
+    each_elements(d_out.len(), |first, count| {
         let part = first..first + count;
         // SAFETY: tasks take disjoint elements.
         let (d_gate, d_up) = unsafe { (d_gate.part(first, count), d_up.part(first, count)) };
@@ -311,8 +320,7 @@ dispatch!(
 
 /// out = sigmoid(gate) * x, element by element.
 pub fn sigmoid_mul(gate: &[f32], x: &[f32], out: &mut [f32]) {
-    thread_pool::for_each_chunk(out, TASK_FLOATS, |i, out| {
-        let part = i * TASK_FLOATS..i * TASK_FLOATS + out.len();
+    for_each_range(out, |part, out| {
         sigmoid_mul_chunk(&gate[part.clone()], &x[part], out);
     });
 }

@@ -18,7 +18,9 @@ mod sleep;
 mod tests;
 
 use std::{
+    cell::Cell,
     marker::PhantomData,
+    panic::Location,
     sync::{OnceLock, atomic::Ordering},
 };
 
@@ -27,25 +29,38 @@ pub use self::count::{
     threads_in_environment,
 };
 use self::pool::ThreadPool;
+use crate::loop_trace;
 
 /// Calls `f(0)`, `f(1)`, ... `f(tasks - 1)` once each, on all threads including the caller's, and returns when all are
 /// done. Any thread may run any task, at any time.
 ///
 /// # Panics
 /// When a task panics, with the same payload. Tasks that have begun end first, and others may not run.
+#[track_caller]
 pub fn for_each(tasks: usize, f: impl Fn(usize) + Sync) {
-    crate::operations::record_as_one(|| thread_pool().run(tasks, &f));
+    run_loop(ThreadPool::run, tasks, &f);
 }
 
 /// Does the same as [`for_each`], but gives each thread a range of consecutive tasks. A task can
 /// then prefetch the next one's data into the right core's cache. A thread that has finished its
 /// range takes tasks from the others.
+#[track_caller]
 pub fn for_each_in_ranges(tasks: usize, f: impl Fn(usize) + Sync) {
-    crate::operations::record_as_one(|| thread_pool().run_in_ranges(tasks, &f));
+    run_loop(ThreadPool::run_in_ranges, tasks, &f);
+}
+
+/// Returns `f(0)`, `f(1)`, ... `f(tasks - 1)`, computed like [`for_each`].
+#[track_caller]
+pub fn map<T: Send>(tasks: usize, f: impl Fn(usize) -> T + Sync) -> Vec<T> {
+    let mut results = Vec::new();
+    results.resize_with(tasks, || None);
+    for_each_chunk(&mut results, 1, |task, result| result[0] = Some(f(task)));
+    results.into_iter().flatten().collect()
 }
 
 /// Calls `f(i, chunk i)` for the chunks of `size` elements of `values`, like [`for_each`]. The last
 /// chunk may be shorter.
+#[track_caller]
 pub fn for_each_chunk<T: Send>(values: &mut [T], size: usize, f: impl Fn(usize, &mut [T]) + Sync) {
     let (size, len) = (size.max(1), values.len());
     let values = Shared::new(values);
@@ -54,6 +69,53 @@ pub fn for_each_chunk<T: Send>(values: &mut [T], size: usize, f: impl Fn(usize, 
         let chunk = unsafe { values.part(i * size, size.min(len - i * size)) };
         f(i, chunk);
     });
+}
+
+type Task<'a> = dyn Fn(usize) + Sync + 'a;
+
+/// Runs a loop on the pool, or on simulated cores if loops are traced.
+#[track_caller]
+fn run_loop(run: fn(&'static ThreadPool, usize, &Task<'_>), tasks: usize, f: &Task<'_>) {
+    // The other threads are busy with the outer loop, and asking the pool would slow them down.
+    if is_in_task() {
+        return (0..tasks).for_each(f);
+    }
+
+    let site = Location::caller();
+    let task = |index| {
+        let _in_task = InTask::enter();
+        f(index);
+    };
+    crate::operations::record_as_one(|| match loop_trace::active() {
+        Some(trace) => trace.run(site, threads(), tasks, &task),
+        // A single task leaves the other threads free for its own loops.
+        None if tasks == 1 => f(0),
+        None => run(thread_pool(), tasks, &task),
+    });
+}
+
+thread_local! {
+    static IS_IN_TASK: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(crate) fn is_in_task() -> bool {
+    IS_IN_TASK.get()
+}
+
+/// Marks this thread as running a task until it is dropped, which also happens after a panic.
+struct InTask;
+
+impl InTask {
+    fn enter() -> Self {
+        IS_IN_TASK.set(true);
+        Self
+    }
+}
+
+impl Drop for InTask {
+    fn drop(&mut self) {
+        IS_IN_TASK.set(false);
+    }
 }
 
 /// The number of threads that a loop runs on, by which kernels split their work.

@@ -5,6 +5,7 @@ use tina_kernels::{
     SimdLevel,
     blocks::{BLOCK, Bits, Blocks},
     matmul::*,
+    simd_level, thread_pool,
 };
 
 use crate::floats::{bits, values};
@@ -179,6 +180,54 @@ fn a_row_alone_has_the_bits_it_has_in_any_batch() {
             }
         }
     }
+}
+
+#[test]
+fn matmuls_in_one_loop_give_the_bits_of_separate_ones_with_any_number_of_threads() {
+    const COLUMNS: [usize; 3] = [200, 16, 70];
+    let threads_before = thread_pool::max_threads();
+    for format in FORMATS {
+        if !levels_of(format).any(|level| level == simd_level()) {
+            continue;
+        }
+        for (m, k) in [(1, 600), (13, 2100), (42, 577), (205, 64)] {
+            let x = values(m * k, 3);
+            let x = MatmulInput::F32(&x);
+            // A matrix of another kind needs its own conversion of x.
+            let formats = [
+                format,
+                format,
+                if m == 42 { WeightFormat::F32 } else { format },
+            ];
+            let weights: [_; 3] = std::array::from_fn(|i| {
+                FrozenMatrix::direct(&values(k * COLUMNS[i], 4), k, COLUMNS[i], formats[i])
+            });
+            let extras = COLUMNS.map(|n| Extras::new(m, n));
+
+            thread_pool::set_max_threads(1);
+            let mut want = COLUMNS.map(|n| vec![f32::NAN; m * n]);
+            for i in 0..3 {
+                matmul(x, &weights[i], &mut want[i], extras[i].epilogue(0, m));
+            }
+
+            for threads in [2, 3, 64] {
+                thread_pool::set_max_threads(threads);
+                let mut got = COLUMNS.map(|n| vec![f32::NAN; m * n]);
+                let mut projections = Vec::new();
+                for ((w, out), extras) in weights.iter().zip(&mut got).zip(&extras) {
+                    let epilogue = extras.epilogue(0, m);
+                    projections.push(Projection { w, out, epilogue });
+                }
+                project_all(x, &mut projections, 1.0);
+                assert_eq!(
+                    bits(&got.concat()),
+                    bits(&want.concat()),
+                    "{format:?} {m} {threads}"
+                );
+            }
+        }
+    }
+    thread_pool::set_max_threads(threads_before);
 }
 
 #[test]

@@ -238,12 +238,8 @@ impl Adapter {
         a_and_b: impl Fn(usize, &LoraTarget) -> Result<[Tensor; 2]> + Sync,
     ) -> Result<Self> {
         let targets = lora.targets(model)?;
-        let mut found: Vec<Option<Result<[Tensor; 2]>>> = Vec::new();
-        found.resize_with(targets.len(), || None);
-        thread_pool::for_each_chunk(&mut found, 1, |index, place| {
-            place[0] = Some(a_and_b(index, &targets[index]));
-        });
-        let pairs: Vec<[Tensor; 2]> = found.into_iter().flatten().collect::<Result<_>>()?;
+        let found = thread_pool::map(targets.len(), |index| a_and_b(index, &targets[index]));
+        let pairs: Vec<[Tensor; 2]> = found.into_iter().collect::<Result<_>>()?;
         let matrices = pairs.into_flattened();
         Ok(Self {
             config: Arc::new(lora.clone()),

@@ -6,7 +6,7 @@ use candle_core::Tensor;
 
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
-    kernels::elementwise,
+    kernels::{elementwise, thread_pool},
 };
 use tina_model_files::{ModelError, Result, tensors::cpu_tensor};
 
@@ -95,7 +95,7 @@ impl LayerGradients {
         let layer = |pairs: &LayerPairs| Self {
             pairs: std::array::from_fn(|i| pairs[i].as_ref().map(zero)),
         };
-        adapter.layers.iter().map(layer).collect()
+        thread_pool::map(adapter.layers.len(), |index| layer(&adapter.layers[index]))
     }
 
     fn matrices(layers: &[Self]) -> impl Iterator<Item = &[f32]> {
@@ -115,9 +115,12 @@ impl LayerGradients {
         if shapes(own) != shapes(other) {
             return Err(another_adapter());
         }
-        for (own, other) in Self::matrices_mut(own).zip(Self::matrices(other)) {
-            elementwise::add(own, other);
-        }
+        let mut pairs: Vec<_> = Self::matrices_mut(own).zip(Self::matrices(other)).collect();
+        thread_pool::for_each_chunk(&mut pairs, 1, |_, pairs| {
+            for (own, other) in pairs {
+                elementwise::add(own, other);
+            }
+        });
         Ok(())
     }
 
@@ -165,27 +168,48 @@ impl GradientSums for Vec<LayerGradients> {
 
     fn into_tensors(mut self: Box<Self>, adapter: &Adapter) -> Result<Vec<Tensor>> {
         let rank = adapter.config.rank;
-        let mut tensors = Vec::new();
+        let mut targets = Vec::with_capacity(adapter.targets.len());
         for target in adapter.targets.iter() {
-            // Fused modules share one A, which gets the sum of their gradients.
-            let (mut a, mut b) = (Vec::new(), Vec::new());
+            let mut gradient = TargetGradient::default();
             for part in &target.parts {
-                let own = self
-                    .get_mut(part.layer)
-                    .and_then(|layer| layer.pairs[part.module as usize].take());
-                let own = own.ok_or_else(another_adapter)?;
-                append_transposed(&own.b, rank, &mut b);
-                if a.is_empty() {
-                    a = own.a;
-                } else {
-                    elementwise::add(&mut a, &own.a);
-                }
+                let layer = self.get_mut(part.layer);
+                let own = layer.and_then(|layer| layer.pairs[part.module as usize].take());
+                gradient.parts.push(own.ok_or_else(another_adapter)?);
             }
+            targets.push(gradient);
+        }
+
+        thread_pool::for_each_chunk(&mut targets, 1, |_, targets| targets[0].join_parts(rank));
+
+        let mut tensors = Vec::with_capacity(2 * targets.len());
+        for TargetGradient { a, b, .. } in targets {
             let (inner, outer) = (a.len() / rank, b.len() / rank);
             tensors.push(cpu_tensor(a, (rank, inner))?);
             tensors.push(cpu_tensor(b, (outer, rank))?);
         }
         Ok(tensors)
+    }
+}
+
+/// The gradients of one target's A and B in PEFT's layout, and those of its modules until they are joined.
+#[derive(Default)]
+struct TargetGradient {
+    parts: Vec<PairGradient>,
+    a: Vec<f32>,
+    b: Vec<f32>,
+}
+
+impl TargetGradient {
+    fn join_parts(&mut self, rank: usize) {
+        for part in self.parts.drain(..) {
+            append_transposed(&part.b, rank, &mut self.b);
+            // Fused modules share one A, which gets the sum of their gradients.
+            if self.a.is_empty() {
+                self.a = part.a;
+            } else {
+                elementwise::add(&mut self.a, &part.a);
+            }
+        }
     }
 }
 

@@ -3,6 +3,11 @@
 
 use tina_model_files::config::{ModelConfig, QueryScaling, RopeVariant};
 
+use crate::kernels::thread_pool;
+
+/// The sines and cosines of this many positions take a few microseconds.
+const ROWS_PER_TASK: usize = 4;
+
 /// The RoPE frequencies of a model. Sliding-window layers may have their own configuration.
 #[derive(Debug)]
 pub(crate) struct RotaryEmbedding {
@@ -41,18 +46,26 @@ pub(crate) struct CosSin {
 impl CosSin {
     /// Computes the cosines and sines at `positions`. `scale` gives an extra factor for each
     /// position.
-    fn new(rotation: &RopeVariant, positions: &[u32], scale: impl Fn(u32) -> f32) -> Self {
-        let (mut cos, mut sin) = (Vec::new(), Vec::new());
-        for position in positions {
-            let factor = rotation.factor * scale(*position);
-            for frequency in &rotation.frequencies {
-                // The angle is rounded to f32 as in `transformers`, but its cosine and sine are
-                // computed in f64.
-                let angle = f64::from(*position as f32 * frequency);
-                cos.push(angle.cos() as f32 * factor);
-                sin.push(angle.sin() as f32 * factor);
+    fn new(rotation: &RopeVariant, positions: &[u32], scale: impl Fn(u32) -> f32 + Sync) -> Self {
+        let half = rotation.frequencies.len();
+        let mut cos = vec![0.0; positions.len() * half];
+        let mut sin = cos.clone();
+        let mut rows: Vec<_> = cos
+            .chunks_mut(half.max(1))
+            .zip(sin.chunks_mut(half.max(1)))
+            .collect();
+        thread_pool::for_each_chunk(&mut rows, ROWS_PER_TASK, |task, rows| {
+            for ((cos, sin), position) in rows.iter_mut().zip(&positions[task * ROWS_PER_TASK..]) {
+                let factor = rotation.factor * scale(*position);
+                for (index, frequency) in rotation.frequencies.iter().enumerate() {
+                    // The angle is rounded to f32 as in `transformers`, but its cosine and sine are
+                    // computed in f64.
+                    let angle = f64::from(*position as f32 * frequency);
+                    cos[index] = angle.cos() as f32 * factor;
+                    sin[index] = angle.sin() as f32 * factor;
+                }
             }
-        }
+        });
         Self {
             rows: positions.len(),
             cos,

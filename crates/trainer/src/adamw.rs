@@ -89,15 +89,13 @@ impl Moments {
             weight_decay_factor: (1.0 - lr * adamw.weight_decay) as f32,
         };
 
-        let mut results = Vec::new();
-        results.resize_with(parameters.len(), || None);
-        thread_pool::for_each_chunk(&mut results, 1, |index, result| {
+        let results = thread_pool::map(parameters.len(), |index| {
             let state = [&parameters[index], &self.first[index], &self.second[index]];
-            result[0] = Some(update_matrix(&update, &gradients[index], state));
+            update_matrix(&update, &gradients[index], state)
         });
 
         let mut updated = Vec::with_capacity(parameters.len());
-        for (index, result) in results.into_iter().flatten().enumerate() {
+        for (index, result) in results.into_iter().enumerate() {
             let [parameter, first, second] = result?;
             updated.push(parameter);
             self.first[index] = first;

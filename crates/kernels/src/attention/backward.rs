@@ -7,6 +7,8 @@
 //! weights are recomputed from the `stats` of [`forward`](super::forward()), as in flash attention
 //! (arXiv 2205.14135).
 
+use std::cmp::Reverse;
+
 use super::{
     AttentionRows, Heads, NO_WINDOW,
     pass::{SeenBy, Strip, strips},
@@ -15,7 +17,9 @@ use super::{
 use crate::{
     SimdLevel,
     matmul::MatrixUnit,
+    memory::temporary_zeros,
     simd_level,
+    task_size::{for_each_range, rows_per_task},
     thread_pool::{self, Shared},
 };
 
@@ -23,6 +27,31 @@ use crate::{
 /// parallel, each needs its own buffer of query gradients, and the total grows quadratically with
 /// the sequence length.
 const PARTS_BYTES: usize = 256 << 20;
+
+/// A part of a strip has at least this many keys or query tokens, because each part loads all of the
+/// others again.
+const MIN_PART_KEYS: usize = 32;
+const MIN_PART_TOKENS: usize = 32;
+
+/// The gradients that a task computes. Those of the keys and values are sums over queries, and those
+/// of the queries are sums over keys. Splitting a strip would therefore change the order of one of
+/// the sums, unless different tasks compute them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    All,
+    KeysAndValues,
+    Queries,
+}
+
+impl Wanted {
+    pub(super) fn has_keys(self) -> bool {
+        self != Self::Queries
+    }
+
+    pub(super) fn has_queries(self) -> bool {
+        self != Self::KeysAndValues
+    }
+}
 
 /// The inputs and outputs that all parallel tasks of one attention backward pass share.
 pub(super) struct BackwardContext<'a> {
@@ -42,10 +71,17 @@ pub(super) struct BackwardContext<'a> {
 
 impl BackwardContext<'_> {
     /// Writes the gradients of a strip's keys and values, and adds its share to those of the queries.
-    fn compute(&self, strip: &Strip, key_head: usize, queries: &QueryGradients<'_>) {
+    /// A matrix unit always computes all of them.
+    fn compute(
+        &self,
+        strip: &Strip,
+        key_head: usize,
+        wanted: Wanted,
+        queries: &QueryGradients<'_>,
+    ) {
         match self.unit {
             Some(unit) => strip_amx::compute(unit, self, strip, key_head, queries),
-            None => strip::compute(self, strip, key_head, queries),
+            None => strip::compute(self, strip, key_head, wanted, queries),
         }
     }
 
@@ -142,7 +178,7 @@ pub fn backward_at(
     if window != NO_WINDOW || active.len() < rows {
         // Normally the first range of keys (strip) initializes all query gradients. With a sliding
         // window or skipped rows it misses some of them, so the gradients are zeroed here.
-        d_q.fill(0.0);
+        for_each_range(d_q, |_, part| part.fill(0.0));
     }
     let call = BackwardContext {
         level,
@@ -165,7 +201,7 @@ pub fn backward_at(
     let is_balanced = trees.len() == 1 && heads.keys.is_multiple_of(threads);
     if trees.len() * heads.keys < 2 * threads && !is_balanced && fits {
         let strips: Vec<&Strip> = trees.iter().flatten().collect();
-        return strips_at_once(&call, &strips, rows, &d_q);
+        return strips_at_once(&call, &strips, threads, rows, &d_q);
     }
     thread_pool::for_each(trees.len() * heads.keys, |i| {
         let (tree, key_head) = (&trees[i / heads.keys], i % heads.keys);
@@ -175,7 +211,7 @@ pub fn backward_at(
             stride: heads.query_row(),
         };
         for s in tree {
-            call.compute(s, key_head, &queries);
+            call.compute(s, key_head, Wanted::All, &queries);
         }
     });
 }
@@ -195,6 +231,7 @@ fn nonzero_rows(matrix: &[f32], width: usize) -> Vec<usize> {
 fn strips_at_once(
     call: &BackwardContext<'_>,
     strips: &[&Strip],
+    threads: usize,
     rows: usize,
     d_q: &Shared<'_, f32>,
 ) {
@@ -208,7 +245,7 @@ fn strips_at_once(
             ends.push(total);
         }
     }
-    let mut parts = vec![0f32; total];
+    let mut parts = temporary_zeros::<f32>(total);
     let parts = Shared::new(&mut parts);
     let part = |s: usize, key_head: usize| {
         let start = ends[s * heads.keys + key_head] - strips[s].rows().len() * size;
@@ -218,11 +255,13 @@ fn strips_at_once(
             stride: size,
         }
     };
-    thread_pool::for_each(ends.len(), |i| {
-        let (s, key_head) = (i / heads.keys, i % heads.keys);
-        call.compute(strips[s], key_head, &part(s, key_head));
+    let pieces = split_strips(call, strips, threads);
+    thread_pool::for_each(pieces.len() * heads.keys, |i| {
+        let (piece, key_head) = (&pieces[i / heads.keys], i % heads.keys);
+        let queries = part(piece.whole, key_head);
+        call.compute(&piece.strip, key_head, piece.wanted, &queries);
     });
-    let block = 64;
+    let block = rows_per_task(rows, heads.query_row());
     thread_pool::for_each(rows.div_ceil(block), |i| {
         let block = i * block..rows.min((i + 1) * block);
         for (s, strip) in strips.iter().enumerate() {
@@ -240,6 +279,56 @@ fn strips_at_once(
             }
         }
     });
+}
+
+/// A strip or a part of it, which is one task for each KV head.
+struct Piece {
+    strip: Strip,
+    /// The index of the whole strip.
+    whole: usize,
+    wanted: Wanted,
+}
+
+/// Splits the strips that would keep one thread busy long after the others, such as a prompt that all
+/// completions attend to. Returns the longest pieces first.
+fn split_strips(call: &BackwardContext<'_>, strips: &[&Strip], threads: usize) -> Vec<Piece> {
+    let all_pairs: usize = strips.iter().map(|strip| strip.pairs()).sum();
+    let pairs_per_thread = (all_pairs * call.heads.keys).div_ceil(threads).max(1);
+
+    let mut pieces = Vec::new();
+    for (whole, &strip) in strips.iter().enumerate() {
+        let (keys, rows) = (strip.keys.len(), strip.rows());
+        let count = strip.pairs().div_ceil(pairs_per_thread);
+        // The parts compute the scores twice, so halving a strip would gain nothing.
+        if count <= 2 || keys <= MIN_PART_KEYS || call.unit.is_some() {
+            pieces.push(Piece {
+                strip: strip.clone(),
+                whole,
+                wanted: Wanted::All,
+            });
+            continue;
+        }
+
+        let mut add = |keys, rows, wanted| {
+            let strip = strip.part(keys, rows, call.rows.window);
+            pieces.push(Piece {
+                strip,
+                whole,
+                wanted,
+            });
+        };
+        let step = keys.div_ceil(count).next_multiple_of(MIN_PART_KEYS);
+        for first in (0..keys).step_by(step) {
+            let part = first..keys.min(first + step);
+            add(part, rows.clone(), Wanted::KeysAndValues);
+        }
+        let step = rows.len().div_ceil(count).max(MIN_PART_TOKENS);
+        for first in rows.clone().step_by(step) {
+            add(0..keys, first..first + step, Wanted::Queries);
+        }
+    }
+    pieces.sort_by_key(|piece| Reverse(piece.strip.pairs()));
+    pieces
 }
 
 /// Adds the gradients in `from` to `to`. If `first` is set, `to` holds no gradients yet and is

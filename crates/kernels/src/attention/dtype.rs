@@ -3,11 +3,10 @@
 use half::{f16, slice::HalfFloatSliceExt as _};
 
 use super::lanes::Lanes;
-use crate::thread_pool;
+use crate::task_size::for_each_range;
 
 /// The number of values that are converted at a time, in a buffer on the stack.
 pub(super) const CONVERTED_AT_ONCE: usize = 256;
-const TASK: usize = 16 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KvDtype {
@@ -32,7 +31,7 @@ impl KvDtype {
         if self == Self::F32 {
             return;
         }
-        thread_pool::for_each_chunk(values, TASK, |_, values| {
+        for_each_range(values, |_, values| {
             let mut narrow = [f16::ZERO; CONVERTED_AT_ONCE];
             for values in values.chunks_mut(CONVERTED_AT_ONCE) {
                 // Values beyond the range of f16 saturate, because infinity would become NaN.

@@ -1,6 +1,6 @@
 //! Attention over the paged KV cache, for decoding, chunked prefill and training.
 
-use std::ops::Range;
+use std::{collections::HashSet, ops::Range};
 
 use half::f16;
 
@@ -15,7 +15,7 @@ use super::{
     with_scratch,
 };
 use crate::{
-    SimdLevel, simd_level,
+    SimdLevel, loop_trace, simd_level,
     thread_pool::{self, Shared},
 };
 
@@ -45,7 +45,7 @@ impl Span<'_> {
     }
 }
 
-/// The number of rows that one thread pool task computes, rounded up to whole tokens. Each token
+/// The most rows that one thread pool task computes, rounded up to whole tokens. Each token
 /// contributes one row for every query head that shares the KV head.
 const TASK_ROWS: usize = 192;
 
@@ -171,6 +171,7 @@ pub fn attend_at(
         // Later rows attend to more keys. Their tasks run first, so that the threads end together.
         thread_pool::for_each(tasks.len(), |i| compute(&tasks[tasks.len() - 1 - i]));
     } else {
+        loop_trace::next_loop_streams(|| cached_bytes(pages, spans));
         // Decoding is bound by memory, and each task prefetches the keys of the next head.
         thread_pool::for_each_in_ranges(tasks.len(), |i| compute(&tasks[i]));
     }
@@ -179,14 +180,30 @@ pub fn attend_at(
     }
 }
 
+/// Returns the size of the keys and values that the spans attend to. Shared pages count once.
+fn cached_bytes(pages: &Pages, spans: &[Span<'_>]) -> usize {
+    let mut seen = HashSet::<u32>::new();
+    for span in spans {
+        let first = (span.first + 1).saturating_sub(span.window) / PAGE;
+        seen.extend(&span.table[first..(span.first + span.len).div_ceil(PAGE)]);
+    }
+    seen.len() * Pages::page_bytes(pages.heads(), pages.dtype(), 1)
+}
+
 /// Splits the query rows into thread pool tasks. Also returns the number of tasks that process only
 /// one chunk of keys, and so produce a partial result.
 fn split_tasks(spans: &[Span<'_>], heads: Heads) -> (Vec<Task>, usize) {
-    let tokens = TASK_ROWS.div_ceil(heads.group_size());
-    let blocks: usize = spans.iter().map(|s| s.len.div_ceil(tokens)).sum();
+    let count_blocks = |tokens| spans.iter().map(|s| s.len.div_ceil(tokens)).sum::<usize>();
+    let are_few = |blocks: usize| blocks * heads.keys < 4 * thread_pool::threads();
+    // Each block of rows reads all of its keys again, so blocks shrink only to keep the threads busy.
+    let mut tokens = TASK_ROWS.div_ceil(heads.group_size());
+    while are_few(count_blocks(tokens)) && tokens / 2 * heads.group_size() > MIN_PREFILL_ROWS {
+        tokens /= 2;
+    }
+    let blocks = count_blocks(tokens);
     // In a small decoding batch, the chunks of a long sequence are split across threads, as in
     // flash decoding.
-    let few = blocks * heads.keys < 4 * thread_pool::threads();
+    let few = are_few(blocks);
     let (mut tasks, mut parts) = (Vec::with_capacity(blocks * heads.keys), 0);
     for (i, span) in spans.iter().enumerate() {
         let chunks = span.chunks();

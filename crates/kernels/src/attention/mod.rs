@@ -46,7 +46,7 @@ pub use self::{
     backward::{backward, backward_at},
     dtype::KvDtype,
     forward::{Span, attend, attend_at},
-    pages::{PAGE, PagePositions, Pages},
+    pages::{PAGE, PageWrites, Pages},
     pass::{forward, forward_at},
 };
 

@@ -8,10 +8,12 @@
 //! `[16][width]`, with rows padded to whole registers. Unused positions may hold any value, and
 //! never affect a result.
 
+use std::ops::Range;
+
 use half::{f16, slice::HalfFloatSliceExt as _};
 
 use super::{
-    Heads,
+    Heads, Span,
     dtype::{CONVERTED_AT_ONCE, KvDtype, KvElement, elements, elements_mut},
     lanes::{LANES, Lanes, dispatch_simd},
 };
@@ -101,17 +103,43 @@ pub struct Pages {
     slabs: Vec<Aligned>,
 }
 
-/// A list of token positions, each in a different page.
-#[derive(Clone, Debug, Default)]
-pub struct PagePositions(Vec<(u32, usize)>);
+/// The places in the KV cache for the rows of a pass, which are the same in every layer.
+#[derive(Clone, Debug)]
+pub struct PageWrites(Vec<PageWrite>);
 
-impl PagePositions {
-    /// Takes (page, position in the page) pairs. Returns `None` if a page occurs twice.
-    pub fn new(places: Vec<(u32, usize)>) -> Option<Self> {
-        let mut pages: Vec<u32> = places.iter().map(|p| p.0).collect();
+/// Consecutive rows, which go to one page from offset `lane` on.
+#[derive(Clone, Debug)]
+struct PageWrite {
+    page: u32,
+    lane: usize,
+    rows: Range<usize>,
+}
+
+impl PageWrites {
+    /// # Panics
+    /// When two spans write to the same page. Sequences share only the pages that they read.
+    pub fn new(spans: &[Span<'_>]) -> Self {
+        let mut writes = Vec::with_capacity(spans.len());
+        for span in spans {
+            let mut done = 0;
+            while done < span.len {
+                let position = span.first + done;
+                let lane = position % PAGE;
+                let count = (PAGE - lane).min(span.len - done);
+                writes.push(PageWrite {
+                    page: span.table[position / PAGE],
+                    lane,
+                    rows: span.start + done..span.start + done + count,
+                });
+                done += count;
+            }
+        }
+
+        let mut pages: Vec<u32> = writes.iter().map(|write| write.page).collect();
         pages.sort_unstable();
-        let twice = pages.windows(2).any(|w| w[0] == w[1]);
-        (!twice).then_some(Self(places))
+        let is_distinct = pages.windows(2).all(|pair| pair[0] != pair[1]);
+        assert!(is_distinct, "two sequences write to the same KV page");
+        Self(writes)
     }
 }
 
@@ -138,7 +166,7 @@ impl Pages {
     }
 
     /// Allocates another slab of pages and returns their ids.
-    pub fn grow(&mut self) -> std::ops::Range<u32> {
+    pub fn grow(&mut self) -> Range<u32> {
         let first = (self.slabs.len() as u32) << self.slab_bits;
         let floats = (self.layers * self.shape.page(self.dtype)) << self.slab_bits;
         self.slabs.push(Aligned::zeroed(floats));
@@ -157,41 +185,32 @@ impl Pages {
         layers * PageLayout::new(heads).page(dtype) * size_of::<f32>()
     }
 
-    fn offset(&self, layer: usize, page: u32) -> usize {
-        let inside = page as usize & ((1 << self.slab_bits) - 1);
-        ((layer << self.slab_bits) + inside) * self.shape.page(self.dtype)
-    }
-
     #[inline(always)]
     pub(super) fn page(&self, layer: usize, page: u32) -> &[f32] {
-        let at = self.offset(layer, page);
-        &self.slabs[(page >> self.slab_bits) as usize].as_slice()
-            [at..at + self.shape.page(self.dtype)]
+        let len = self.shape.page(self.dtype);
+        let (slab, index) = locate(self.slab_bits, layer, page);
+        &self.slabs[slab].as_slice()[index * len..][..len]
     }
 
-    fn page_mut(&mut self, layer: usize, page: u32) -> &mut [f32] {
-        let (at, len) = (self.offset(layer, page), self.shape.page(self.dtype));
-        &mut self.slabs[(page >> self.slab_bits) as usize].as_mut_slice()[at..at + len]
+    /// Calls `f` in parallel for every layer, with the page `from` and the other page `to`.
+    #[track_caller]
+    fn for_each_layer(&mut self, from: u32, to: u32, f: impl Fn(&[f32], &mut [f32]) + Sync) {
+        assert_ne!(from, to, "a page can't be copied to itself");
+        let layers = self.layers;
+        let pages = self.shared();
+        // SAFETY: the two pages differ, and each layer belongs to one task.
+        thread_pool::for_each(layers, |layer| unsafe {
+            f(pages.page(layer, from), pages.page(layer, to));
+        });
     }
 
-    /// Copies a page of every layer.
+    /// Copies a page of every layer to another page.
     pub fn copy(&mut self, from: u32, to: u32) {
-        for layer in 0..self.layers {
-            let (at, len) = (self.offset(layer, from), self.shape.page(self.dtype));
-            let (slab, other) = (from >> self.slab_bits, to >> self.slab_bits);
-            let to_at = self.offset(layer, to);
-            match self.slabs.get_disjoint_mut([slab as usize, other as usize]) {
-                Ok([from, to]) => to.as_mut_slice()[to_at..to_at + len]
-                    .copy_from_slice(&from.as_slice()[at..at + len]),
-                Err(_) => self.slabs[slab as usize]
-                    .as_mut_slice()
-                    .copy_within(at..at + len, to_at),
-            }
-        }
+        self.for_each_layer(from, to, |from, to| to.copy_from_slice(from));
     }
 
-    /// Copies the keys and values of one position in every layer. `from` and `to` are (page,
-    /// position in the page).
+    /// Copies the keys and values of one position to another page, in every layer. `from` and `to`
+    /// are (page, position in the page).
     pub fn copy_position(&mut self, from: (u32, usize), to: (u32, usize)) {
         match self.dtype {
             KvDtype::F32 => self.copy_elements::<f32>(from, to),
@@ -202,70 +221,44 @@ impl Pages {
     fn copy_elements<T: KvElement>(&mut self, from: (u32, usize), to: (u32, usize)) {
         let PageLayout { width, padded, .. } = self.shape;
         let (head, keys) = (self.shape.head(), self.shape.keys());
-        let mut token: Vec<T> = Vec::new();
-        for layer in 0..self.layers {
-            token.clear();
-            for head in elements::<T>(self.page(layer, from.0)).chunks_exact(head) {
-                let (keys, values) = head.split_at(keys);
-                token.extend(keys.iter().skip(from.1).step_by(PAGE));
-                token.extend_from_slice(&values[from.1 * padded..][..width]);
+        self.for_each_layer(from.0, to.0, |source, target| {
+            let sources = elements::<T>(source).chunks_exact(head);
+            let targets = elements_mut::<T>(target).chunks_exact_mut(head);
+            for (source, target) in sources.zip(targets) {
+                for key in (0..keys).step_by(PAGE) {
+                    target[key + to.1] = source[key + from.1];
+                }
+                let values = &source[keys + from.1 * padded..][..width];
+                target[keys + to.1 * padded..][..width].copy_from_slice(values);
             }
-            let heads = elements_mut::<T>(self.page_mut(layer, to.0)).chunks_exact_mut(head);
-            for (head, token) in heads.zip(token.chunks_exact(2 * width)) {
-                let (keys, values) = head.split_at_mut(keys);
-                let (k, v) = token.split_at(width);
-                let places = keys.iter_mut().skip(to.1).step_by(PAGE);
-                places.zip(k).for_each(|(place, k)| *place = *k);
-                values[to.1 * padded..][..width].copy_from_slice(v);
-            }
-        }
-    }
-
-    /// Writes keys and values `[n, keys * width]` to a sequence, starting at position `first`.
-    /// `table` is the sequence's page table.
-    pub fn write(&mut self, layer: usize, table: &[u32], first: usize, k: &[f32], v: &[f32]) {
-        let row = self.shape.heads * self.shape.width;
-        let (shape, dtype, n) = (self.shape, self.dtype, k.len() / row);
-        let mut done = 0;
-        while done < n {
-            let lane = (first + done) % PAGE;
-            let count = (PAGE - lane).min(n - done);
-            let range = done * row..(done + count) * row;
-            let run = KvRows {
-                k: &k[range.clone()],
-                v: &v[range],
-                lane,
-            };
-            let page = self.page_mut(layer, table[(first + done) / PAGE]);
-            fill(page, shape, dtype, &[run]);
-            done += count;
-        }
-    }
-
-    /// Appends one token to each of n sequences: row i of `k` and `v`, which have the shape `[n,
-    /// keys * width]`, is written to the i-th KV cache position in `places`.
-    pub fn append(&mut self, layer: usize, places: &PagePositions, k: &[f32], v: &[f32]) {
-        let (shape, dtype, bits) = (self.shape, self.dtype, self.slab_bits);
-        let row = shape.heads * shape.width;
-        let offsets: Vec<_> = (places.0.iter())
-            .map(|p| (p.0 >> bits, self.offset(layer, p.0), p.1))
-            .collect();
-        let slabs: Vec<_> = (self.slabs.iter_mut())
-            .map(|s| Shared::new(s.as_mut_slice()))
-            .collect();
-        let (offsets, slabs) = (&offsets, &slabs);
-        thread_pool::for_each(places.0.len(), |i| {
-            let (slab, at, lane) = offsets[i];
-            // SAFETY: `places` contains no page twice, so no other task accesses this page.
-            let page = unsafe { slabs[slab as usize].part(at, shape.page(dtype)) };
-            let range = i * row..(i + 1) * row;
-            let run = KvRows {
-                k: &k[range.clone()],
-                v: &v[range],
-                lane,
-            };
-            fill(page, shape, dtype, &[run]);
         });
+    }
+
+    /// Writes a pass's keys and values, which have the shape `[rows, keys * width]`, to one layer.
+    pub fn write(&mut self, layer: usize, writes: &PageWrites, k: &[f32], v: &[f32]) {
+        let (shape, dtype) = (self.shape, self.dtype);
+        let row = shape.heads * shape.width;
+        let pages = self.shared();
+        thread_pool::for_each(writes.0.len(), |task| {
+            let PageWrite { page, lane, rows } = &writes.0[task];
+            let range = rows.start * row..rows.end * row;
+            let run = KvRows {
+                k: &k[range.clone()],
+                v: &v[range],
+                lane: *lane,
+            };
+            // SAFETY: `writes` contains no page twice, so no other task accesses this page.
+            fill(unsafe { pages.page(layer, *page) }, shape, dtype, &[run]);
+        });
+    }
+
+    fn shared(&mut self) -> SharedPages<'_> {
+        let slabs = self.slabs.iter_mut();
+        SharedPages {
+            slab_bits: self.slab_bits,
+            page_floats: self.shape.page(self.dtype),
+            slabs: slabs.map(|slab| Shared::new(slab.as_mut_slice())).collect(),
+        }
     }
 
     /// Writes keys and values to the first `n` KV pages, which must all be in the first allocation
@@ -285,6 +278,34 @@ impl Pages {
             let page = unsafe { slab.part(i * shape.page(dtype), shape.page(dtype)) };
             fill(page, shape, dtype, &runs(i));
         });
+    }
+}
+
+/// Returns the slab that has a layer's page, and the page's index in it.
+#[inline(always)]
+fn locate(slab_bits: u32, layer: usize, page: u32) -> (usize, usize) {
+    let inside = page as usize & ((1 << slab_bits) - 1);
+    ((page >> slab_bits) as usize, (layer << slab_bits) + inside)
+}
+
+/// All pages, for the tasks of a parallel loop.
+struct SharedPages<'a> {
+    slab_bits: u32,
+    page_floats: usize,
+    slabs: Vec<Shared<'a, f32>>,
+}
+
+impl SharedPages<'_> {
+    /// # Safety
+    /// No other slice of this layer's page may be in use.
+    #[allow(
+        clippy::mut_from_ref,
+        reason = "the safety contract makes the slices disjoint"
+    )]
+    unsafe fn page(&self, layer: usize, page: u32) -> &mut [f32] {
+        let (slab, index) = locate(self.slab_bits, layer, page);
+        // SAFETY: pages don't overlap.
+        unsafe { self.slabs[slab].part(index * self.page_floats, self.page_floats) }
     }
 }
 
@@ -383,6 +404,16 @@ mod tests {
     use super::*;
     use crate::floats::values;
 
+    fn span(table: &[u32], positions: Range<usize>) -> Span<'_> {
+        Span {
+            start: 0,
+            len: positions.len(),
+            first: positions.start,
+            table,
+            window: crate::attention::NO_WINDOW,
+        }
+    }
+
     #[test]
     fn a_copy_of_a_page_is_whole_and_its_own() {
         let heads = Heads {
@@ -394,13 +425,18 @@ mod tests {
         let (a, b) = (pages.grow().start, pages.grow().start);
         let [k, v] = [1, 2].map(|seed| values(PAGE * heads.key_row(), seed));
         for layer in 0..2 {
-            pages.write(layer, &[a], 0, &k, &v);
+            pages.write(layer, &PageWrites::new(&[span(&[a], 0..PAGE)]), &k, &v);
         }
         pages.copy(a, b);
         assert_eq!(pages.page(1, a), pages.page(1, b));
-        pages.write(1, &[b], 3, &v[..8], &k[..8]);
+        pages.write(1, &PageWrites::new(&[span(&[b], 3..4)]), &v[..8], &k[..8]);
         assert_ne!(pages.page(1, a), pages.page(1, b));
         assert_eq!(pages.page(0, a), pages.page(0, b));
-        assert!(PagePositions::new(vec![(a, 3), (a, 4)]).is_none());
+    }
+
+    #[test]
+    #[should_panic(expected = "the same KV page")]
+    fn two_sequences_cannot_write_to_one_page() {
+        PageWrites::new(&[span(&[7], 3..4), span(&[7], 4..5)]);
     }
 }

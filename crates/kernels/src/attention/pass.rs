@@ -108,6 +108,7 @@ pub fn forward_at(
 
 /// A range of consecutive keys in one segment of a packed batch. The backward pass processes one
 /// such range at a time.
+#[derive(Clone)]
 pub(super) struct Strip {
     /// The keys' row indices in the packed batch.
     pub(super) keys: Range<usize>,
@@ -120,6 +121,7 @@ pub(super) struct Strip {
 }
 
 /// Query rows at consecutive positions that attend to one range of keys (a [`Strip`]).
+#[derive(Clone)]
 pub(super) struct SeenBy {
     pub(super) rows: Range<usize>,
     /// The number of keys in the range that the first query row attends to. Because of the causal
@@ -193,6 +195,36 @@ fn tree_strips(tree: &[Segment], window: usize) -> Vec<Strip> {
 }
 
 impl Strip {
+    /// Returns the part of this strip in which the query `rows` attend to `keys`, which count from
+    /// its first key.
+    pub(super) fn part(&self, keys: Range<usize>, rows: Range<usize>, window: usize) -> Self {
+        let mut seen_by = Vec::new();
+        for run in self.seen_by.iter().filter(|run| run.most > keys.start) {
+            let before_keys = (keys.start + 1).saturating_sub(run.first);
+            let start = rows.start.max(run.rows.start + before_keys);
+            let skipped = start - run.rows.start;
+            let part = SeenBy {
+                rows: start..rows.end.min(run.rows.end),
+                first: run.first + skipped - keys.start,
+                most: run.most.min(keys.end) - keys.start,
+                position: run.position + skipped - keys.start,
+            };
+            seen_by.extend(part.within(window));
+        }
+        Self {
+            keys: self.keys.start + keys.start..self.keys.start + keys.end,
+            first: self.first + keys.start,
+            root: self.root,
+            seen_by,
+        }
+    }
+
+    /// Roughly the number of pairs of a query and a key that it attends to.
+    pub(super) fn pairs(&self) -> usize {
+        let pairs = |run: &SeenBy| run.rows.len() * (run.first.min(run.most) + run.most) / 2;
+        self.seen_by.iter().map(pairs).sum()
+    }
+
     /// The range of batch rows from the strip's first key to the last query that attends to any of
     /// its keys.
     pub(super) fn rows(&self) -> Range<usize> {

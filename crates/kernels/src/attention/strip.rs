@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::{
     PAGE,
-    backward::{BackwardContext, QueryGradients},
+    backward::{BackwardContext, QueryGradients, Wanted},
     lanes::{LANES, Lanes, dispatch_simd},
     pages::transpose,
     panels::{Output, Panels, SIDE, Weights, blocks, vectors},
@@ -22,6 +22,7 @@ struct StripBackward<'a> {
     call: &'a BackwardContext<'a>,
     strip: &'a Strip,
     key_head: usize,
+    wanted: Wanted,
     /// The strip's keys and values, transposed.
     k_transposed: Panels<'a>,
     v_transposed: Panels<'a>,
@@ -39,11 +40,13 @@ struct StripBackward<'a> {
     d_scores: Panels<'a>,
 }
 
-/// Writes the gradients of the strip's keys and values, and adds its share to those of the queries.
+/// Writes the gradients of the strip's keys and values, and adds its share to those of the queries,
+/// as far as they are `wanted`.
 pub(super) fn compute(
     call: &BackwardContext<'_>,
     strip: &Strip,
     key_head: usize,
+    wanted: Wanted,
     queries: &QueryGradients<'_>,
 ) {
     let (keys, width) = (strip.keys.len(), call.heads.width);
@@ -57,6 +60,7 @@ pub(super) fn compute(
             call,
             strip,
             key_head,
+            wanted,
             k_transposed: Panels::take(&mut scratch, width, keys),
             v_transposed: Panels::take(&mut scratch, width, keys),
             k: Panels::take(&mut scratch, keys, width),
@@ -97,11 +101,15 @@ fn run_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
             for keys in blocks(start..end) {
                 backward.add_block::<V>(keys);
             }
-            backward.write_query_gradients(tokens, queries);
+            if backward.wanted.has_queries() {
+                backward.write_query_gradients(tokens, queries);
+            }
         }
     }
 
-    backward.write_key_gradients();
+    if backward.wanted.has_keys() {
+        backward.write_key_gradients();
+    }
 }
 
 impl StripBackward<'_> {
@@ -158,7 +166,7 @@ impl StripBackward<'_> {
         }
     }
 
-    /// Adds the terms of the current rows and one block of keys to all three gradients.
+    /// Adds the terms of the current rows and one block of keys to the wanted gradients.
     #[inline(always)]
     fn add_block<V: Lanes>(&mut self, keys: Range<usize>) {
         let (level, panel, count) = (self.call.level, keys.start / SIDE, keys.len());
@@ -180,12 +188,16 @@ impl StripBackward<'_> {
         }
 
         let add = Output::Accumulate;
-        let by_row = Weights::Rows(d_scores);
-        (self.d_q).weighted_sums(level, rows.clone(), by_row, &self.k, keys.clone(), add);
-        let by_key = Weights::Columns(d_scores);
-        (self.d_k).weighted_sums(level, keys.clone(), by_key, &self.q, rows.clone(), add);
-        let by_key = Weights::Columns(weights);
-        (self.d_v).weighted_sums(level, keys, by_key, &self.d_out, rows, add);
+        if self.wanted.has_queries() {
+            let by_row = Weights::Rows(d_scores);
+            (self.d_q).weighted_sums(level, rows.clone(), by_row, &self.k, keys.clone(), add);
+        }
+        if self.wanted.has_keys() {
+            let by_key = Weights::Columns(d_scores);
+            (self.d_k).weighted_sums(level, keys.clone(), by_key, &self.q, rows.clone(), add);
+            let by_key = Weights::Columns(weights);
+            (self.d_v).weighted_sums(level, keys, by_key, &self.d_out, rows, add);
+        }
     }
 
     /// Adds the gradients of the current rows to those from earlier strips.
@@ -213,7 +225,7 @@ impl StripBackward<'_> {
         let call = self.call;
         for key in 0..self.strip.keys.len() {
             for (all, own) in [(&call.d_k, &self.d_k), (&call.d_v, &self.d_v)] {
-                // SAFETY: no two tasks have the same strip and KV head, so the slices don't overlap.
+                // SAFETY: the tasks that write these gradients differ in their keys or their KV head.
                 let to = unsafe { all.part(self.key_offset(key), call.heads.width) };
                 own.read_row(key, to, |to, d| *to = d);
             }

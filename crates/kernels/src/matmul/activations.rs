@@ -4,7 +4,13 @@ use super::{
     int8,
     quantised::{LARGEST, LARGEST_BYTE, Width, whole},
 };
-use crate::{SimdLevel, blocks::BLOCK, dispatch, thread_pool};
+use crate::{
+    SimdLevel,
+    blocks::BLOCK,
+    dispatch,
+    task_size::rows_per_task,
+    thread_pool::{self, Shared},
+};
 
 /// The number of pairs of values in a quantization block. Value i is paired with value i + 16, and
 /// one instruction multiplies both.
@@ -206,10 +212,23 @@ pub(super) fn round_rows(
         }
         round_row(x, rounding, out, stride);
     };
-    thread_pool::for_each_chunk(out, height * blocks, |tile, out| {
-        let x = &x[tile * height * inner..];
-        let height = out.len() / blocks;
-        for (r, x) in x.chunks_exact(inner).take(height).enumerate() {
+    // A task takes some blocks of a tile's rows, because a decoding pass may have only one tile.
+    let rows = x.len() / inner;
+    let tiles = rows.div_ceil(height);
+    let task_blocks = rows_per_task(tiles * blocks, height * BLOCK).min(blocks);
+    let tasks_per_tile = blocks.div_ceil(task_blocks);
+    let task_blocks = blocks.div_ceil(tasks_per_tile);
+    let out = Shared::new(out);
+    thread_pool::for_each(tiles * tasks_per_tile, |task| {
+        let first_row = task / tasks_per_tile * height;
+        let first_block = task % tasks_per_tile * task_blocks;
+        let height = height.min(rows - first_row);
+        let count = task_blocks.min(blocks - first_block);
+        // SAFETY: tasks take different tiles, or different blocks of one.
+        let out = unsafe { out.part(first_row * blocks + first_block * height, count * height) };
+        let columns = first_block * BLOCK..inner.min((first_block + count) * BLOCK);
+        for r in 0..height {
+            let x = &x[(first_row + r) * inner..][columns.clone()];
             let (whole, rest) = x.as_chunks::<BLOCK>();
             round(whole.as_flattened(), &mut out[r..], height);
             if !rest.is_empty() {

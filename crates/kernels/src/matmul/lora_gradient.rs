@@ -16,7 +16,17 @@ const AHEAD: usize = 8;
 /// register tile.
 const TASK: usize = TILE_GROUPS * LANES;
 
-/// `out += s · uᵀ · x`, with u `[rows, rank]`, x `[rows, n]` and out `[rank, n]`, all row-major.
+/// `out += scale · uᵀ · x`, with u `[rows, rank]`, x `[rows, n]` and out `[rank, n]`, all row-major.
+#[derive(Debug)]
+pub struct LoraGradient<'a> {
+    pub u: &'a [f32],
+    pub rank: usize,
+    pub x: &'a [f32],
+    pub scale: f32,
+    pub out: &'a mut [f32],
+}
+
+/// Computes one [`LoraGradient`].
 ///
 /// Each output is summed over the rows in order, then scaled and added, however many threads there are.
 ///
@@ -35,47 +45,104 @@ pub fn lora_gradient_at(
     scale: f32,
     out: &mut [f32],
 ) {
-    level.assert_supported();
-    let rows = u.len().checked_div(rank).unwrap_or(0);
-    let n = out.len().checked_div(rank).unwrap_or(0);
-    assert!(
-        u.len() == rows * rank && x.len() == rows * n && out.len() == rank * n,
-        "lora_gradient: a slice has the wrong length"
+    compute(
+        level,
+        &mut [LoraGradient {
+            u,
+            rank,
+            x,
+            scale,
+            out,
+        }],
     );
-    if rows == 0 || n == 0 {
-        return;
+}
+
+/// Does the same as [`lora_gradient`] for several gradients, such as those of A and B, in one
+/// parallel loop.
+pub fn lora_gradients(gradients: &mut [LoraGradient<'_>]) {
+    compute(simd_level(), gradients);
+}
+
+fn compute(level: SimdLevel, gradients: &mut [LoraGradient<'_>]) {
+    level.assert_supported();
+    let wholes: Vec<_> = gradients.iter_mut().map(LoraGradient::as_tile).collect();
+    let strips: usize = wholes.iter().map(|(_, all)| all.n.div_ceil(TASK)).sum();
+    // Tasks that share columns each copy them, so the ranks are only split to keep the threads busy.
+    let splits_ranks = strips < 2 * thread_pool::threads();
+
+    let mut tasks = Vec::with_capacity(2 * strips);
+    for (x, whole) in wholes.iter().filter(|(_, whole)| whole.rows > 0) {
+        let ranks = if splits_ranks { TILE_RANKS } else { whole.rank };
+        for column in (0..whole.n).step_by(TASK) {
+            for rank in (0..whole.rank).step_by(ranks) {
+                tasks.push(Task {
+                    x,
+                    whole,
+                    columns: column..whole.n.min(column + TASK),
+                    ranks: rank..whole.rank.min(rank + ranks),
+                });
+            }
+        }
     }
-    let whole = &GradientTile {
-        u: u.as_ptr(),
-        x: std::ptr::null(),
-        out: out.as_mut_ptr(),
-        rows,
-        rank,
-        n,
-        scale,
-        columns: 0,
-    };
-    thread_pool::for_each(n.div_ceil(TASK), |task| {
-        let first = task * TASK;
-        let columns = TASK.min(n - first);
+    // SAFETY: the tasks lie inside their gradients, whose outputs are borrowed, and don't overlap.
+    thread_pool::for_each(tasks.len(), |task| unsafe { tasks[task].run(level) });
+}
+
+impl<'a> LoraGradient<'a> {
+    /// Returns x, and a tile that starts at the top left corner of the gradient.
+    fn as_tile(&mut self) -> (&'a [f32], GradientTile) {
+        let rank = self.rank;
+        let rows = self.u.len().checked_div(rank).unwrap_or(0);
+        let n = self.out.len().checked_div(rank).unwrap_or(0);
+        assert!(
+            self.u.len() == rows * rank && self.x.len() == rows * n && self.out.len() == rank * n,
+            "lora_gradient: a slice has the wrong length"
+        );
+        let whole = GradientTile {
+            u: self.u.as_ptr(),
+            x: std::ptr::null(),
+            out: self.out.as_mut_ptr(),
+            rows,
+            rank,
+            n,
+            scale: self.scale,
+            columns: 0,
+        };
+        (self.x, whole)
+    }
+}
+
+/// Some rank indices by up to [`TASK`] columns of one gradient.
+struct Task<'a> {
+    x: &'a [f32],
+    whole: &'a GradientTile,
+    columns: Range<usize>,
+    ranks: Range<usize>,
+}
+
+impl Task<'_> {
+    /// # Safety
+    /// The ranks and columns lie inside the gradient, no other thread uses these outputs, and the
+    /// processor supports `level`.
+    unsafe fn run(&self, level: SimdLevel) {
+        let whole = self.whole;
         STRIP.with_borrow_mut(|strip| {
-            copy_columns(x, n, first..first + columns, strip);
-            for r in (0..rank).step_by(TILE_RANKS) {
-                // SAFETY: the tile lies inside u, the strip and out, and tasks write disjoint
-                // columns.
+            copy_columns(self.x, whole.n, self.columns.clone(), strip);
+            for r in self.ranks.clone().step_by(TILE_RANKS) {
+                // SAFETY: the tile lies inside u, the strip and out.
                 unsafe {
                     let part = GradientTile {
                         u: whole.u.add(r),
                         x: strip.as_ptr().cast(),
-                        out: whole.out.add(r * n + first),
-                        columns,
+                        out: whole.out.add(r * whole.n + self.columns.start),
+                        columns: self.columns.len(),
                         ..*whole
                     };
-                    part.run(level, TILE_RANKS.min(rank - r));
+                    part.run(level, TILE_RANKS.min(self.ranks.end - r));
                 }
             }
         });
-    });
+    }
 }
 
 /// One row of the columns of x that a task reads.
@@ -119,7 +186,7 @@ struct GradientTile {
     columns: usize,
 }
 
-// SAFETY: tasks read u and x and write disjoint columns of out.
+// SAFETY: tasks read u and x and write disjoint parts of out.
 unsafe impl Sync for GradientTile {}
 
 impl GradientTile {

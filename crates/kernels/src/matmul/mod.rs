@@ -6,7 +6,7 @@
 //! still in registers.
 //!
 //! - `packed`: the layouts of W; `quantised`: the block-quantized layout
-//! - `tile`: the division of a matmul into tasks, blocks and tiles
+//! - `tasks`: the division of matmuls among threads; `tile`: of a task into register tiles
 //! - `kernel`: the float microkernels for all SIMD levels; `integer` and `int8`: the quantized
 //!   ones; `activations`: the quantization of x for them
 //! - `amx`: the same matmuls on Intel's matrix unit, with their own tasks and order of summation
@@ -24,6 +24,7 @@ mod packed;
 #[cfg(not(target_arch = "aarch64"))]
 mod plain;
 mod quantised;
+mod tasks;
 mod tile;
 
 use std::cell::RefCell;
@@ -39,7 +40,7 @@ pub use self::{
         AmxUnavailable, MatrixUnit, TiledRows, amx_fallback, has_amx_instructions,
         is_amx_requested, matrix_unit,
     },
-    lora_gradient::{lora_gradient, lora_gradient_at},
+    lora_gradient::{LoraGradient, lora_gradient, lora_gradient_at, lora_gradients},
     packed::{FrozenMatrix, Packed, WeightFormat},
 };
 use super::{
@@ -105,6 +106,14 @@ pub struct Epilogue<'a> {
     pub add: Addend<'a>,
 }
 
+/// The weights, the output and the epilogue of one of several matmuls that have the same x.
+#[derive(Debug)]
+pub struct Projection<'a> {
+    pub w: &'a FrozenMatrix,
+    pub out: &'a mut [f32],
+    pub epilogue: Epilogue<'a>,
+}
+
 /// Returns a label for the arithmetic that matmuls use with this weight format on this machine. Two
 /// processes that report the same label get bit-identical results.
 pub fn numerics(format: WeightFormat) -> &'static str {
@@ -167,11 +176,19 @@ pub fn matmul_at(
     out: &mut [f32],
     epilogue: Epilogue<'_>,
 ) {
-    let finish = Finish {
-        scale: 1.0,
-        epilogue,
-    };
-    multiply(level, x, w, out, finish);
+    multiply(level, x, &mut [Projection { w, out, epilogue }], 1.0);
+}
+
+/// Does the same as one [`matmul`] for each of the `projections`, with `x · W` multiplied by `scale`.
+/// Without a matrix unit, consecutive weights of one kind share the conversion of x and one parallel loop.
+///
+/// # Panics
+/// As [`matmul`].
+pub fn project_all(x: MatmulInput<'_>, projections: &mut [Projection<'_>], scale: f32) {
+    // The matrices of a GGUF file may have different types, for which x is converted differently.
+    for same_kind in projections.chunk_by_mut(|a, b| a.w.kind() == b.w.kind()) {
+        multiply(simd_level(), x, same_kind, scale);
+    }
 }
 
 /// Computes `out = scale · (x · W)`. x has the shape `[rows, K]` and out `[rows, N]`, both
@@ -200,53 +217,59 @@ pub fn matmul_scaled_tiles(x: &TiledRows, w: &Packed, out: &mut [f32], scale: f3
 /// Runs [`matmul_scaled`] at the given SIMD level, and panics if the processor doesn't support it.
 pub fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     let epilogue = Epilogue::default();
-    multiply(
-        level,
-        MatmulInput::F32(x),
-        w,
-        out,
-        Finish { scale, epilogue },
-    );
+    let projection = Projection { w, out, epilogue };
+    multiply(level, MatmulInput::F32(x), &mut [projection], scale);
 }
 
-/// Converts x to the type that the kernels read, and runs the matmul.
-fn multiply(
-    level: SimdLevel,
-    x: MatmulInput<'_>,
-    w: &FrozenMatrix,
-    out: &mut [f32],
-    finish: Finish<'_>,
-) {
-    let (kind, inner, columns) = (w.kind(), w.inner(), w.columns());
-    let rows = out.len().checked_div(columns).unwrap_or(0);
-    assert!(
-        x.len() == rows * inner && out.len() == rows * columns,
-        "matmul: x or out has the wrong length"
-    );
-    if out.is_empty() {
+/// Converts x to the type that the kernels read, and runs matmuls whose weights are of one kind.
+fn multiply(level: SimdLevel, x: MatmulInput<'_>, projections: &mut [Projection<'_>], scale: f32) {
+    let Some(Projection { w, out, .. }) = projections.first() else {
+        return;
+    };
+    let (kind, inner) = (w.kind(), w.inner());
+    let rows = out.len().checked_div(w.columns()).unwrap_or(0);
+    for Projection { w, out, epilogue } in projections.iter() {
+        assert!(
+            w.inner() == inner && x.len() == rows * inner && out.len() == rows * w.columns(),
+            "matmul: x or out has the wrong length"
+        );
+        if rows > 0 {
+            check(level, kind, rows, w.columns(), epilogue);
+        }
+    }
+    if rows == 0 {
         return;
     }
-    check(level, kind, rows, columns, &finish.epilogue);
     assert!(inner > 0, "matmul: the inner dimension is zero");
+
     let height = tile::height(level, kind, rows);
     let mut go = |x: *const u8| {
-        let job = Job {
-            level,
-            kind,
-            x,
-            w: w.groups(),
-            rows,
-            height,
-            inner,
-            columns,
-            out: out.as_mut_ptr(),
-            finish,
-        };
-        // SAFETY: the lengths were checked above, and `out` is borrowed for the call.
-        unsafe { tile::run(&job) }
+        let mut jobs = Vec::with_capacity(projections.len());
+        for Projection { w, out, epilogue } in projections.iter_mut() {
+            let epilogue = *epilogue;
+            jobs.push(Job {
+                level,
+                kind,
+                x,
+                w: w.groups(),
+                rows,
+                height,
+                inner,
+                columns: w.columns(),
+                out: out.as_mut_ptr(),
+                finish: Finish { scale, epilogue },
+            });
+        }
+        // SAFETY: the lengths were checked above, and each `out` is borrowed for the call.
+        unsafe { tasks::run(&jobs) }
     };
     match (kind, x) {
-        (Kind::Amx, _) => amx::multiply(amx::unit_in_use(), x, w, out, finish),
+        (Kind::Amx, _) => {
+            for Projection { w, out, epilogue } in projections {
+                let epilogue = *epilogue;
+                amx::multiply(amx::unit_in_use(), x, w, out, Finish { scale, epilogue });
+            }
+        }
         (_, MatmulInput::Tiles(_)) => unreachable!("matmul: only AMX weights accept a tiled x"),
         (Kind::F32, MatmulInput::F32(x)) => go(x.as_ptr().cast()),
         (Kind::Dot, MatmulInput::Bf16(x)) => go(x.as_ptr().cast()),
@@ -263,7 +286,7 @@ fn multiply(
         (_, MatmulInput::Bf16(x)) => WIDENED.with_borrow_mut(|scratch| {
             let wide = first(scratch, x.len());
             to_f32(x, wide);
-            multiply(level, MatmulInput::F32(wide), w, out, finish);
+            multiply(level, MatmulInput::F32(wide), projections, scale);
         }),
     }
 }

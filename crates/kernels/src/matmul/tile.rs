@@ -1,4 +1,4 @@
-//! Divides a matmul into tasks, blocks and register tiles, and chooses the kernel for each tile.
+//! Computes a part of a matmul in register tiles, and chooses the kernel for each tile.
 //!
 //! A tile of the output, a few rows by a few panels of 16 columns, stays in registers while k runs
 //! from 0 to K in order. Tile and block sizes change which outputs are computed together, but never
@@ -12,10 +12,10 @@ use super::{
     amx, int8, kernel,
     quantised::{Width, block_lines},
 };
-use crate::{SimdLevel, blocks::BLOCK, math::LANES, thread_pool};
+use crate::{SimdLevel, blocks::BLOCK, math::LANES};
 
-/// The maximum number of rows of x per task, chosen so that they fit into the L2 cache.
-const BLOCK_ROWS: usize = 96;
+/// The maximum number of rows of x in a block, chosen so that they fit into the L2 cache.
+pub(super) const BLOCK_ROWS: usize = 96;
 /// The K dimension is processed in slices, and each slice covers `BLOCK_BYTES` bytes of a row of x.
 /// Partial sums are stored between slices. The weights of one slice then stay in the L2 cache while
 /// all of a task's rows are multiplied by them.
@@ -24,10 +24,10 @@ const BLOCK_BYTES: usize = 4096;
 const TILE_PANELS: usize = 3;
 /// The maximum number of cache lines that a tile prefetches for each step along K.
 pub(super) const MAX_LINES: usize = 3;
-/// The minimum number of multiplications per thread pool task, which is a few microseconds of work.
-/// A matmul with fewer than eight rows is counted as having eight, because its time is dominated by
-/// reading the weights.
-const TASK: usize = 1 << 19;
+/// A distance of one page, at whose end the hardware's prefetcher would stop.
+const OWN_LINES_AHEAD: usize = 64;
+/// The widths of register tiles, in panels and in descending order.
+pub(super) const WIDTHS: [usize; 4] = [6, TILE_PANELS, 2, 1];
 
 /// The arithmetic that a matmul uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,8 +97,18 @@ pub(super) struct Finish<'a> {
     pub(super) epilogue: Epilogue<'a>,
 }
 
-// SAFETY: tasks read x and w and write disjoint parts of out (see `run`).
+// SAFETY: tasks read x and w and write disjoint parts of out (see `tasks::run`).
 unsafe impl Sync for Job<'_> {}
+
+impl Job<'_> {
+    pub(super) fn panels(&self) -> usize {
+        self.columns.div_ceil(LANES)
+    }
+
+    pub(super) fn weight_bytes(&self) -> usize {
+        self.panels() * self.kind.panel(self.inner) * size_of::<f32>()
+    }
+}
 
 /// The arguments of a microkernel: one register tile and one slice of K.
 #[derive(Clone, Copy)]
@@ -165,7 +175,7 @@ fn is_avx512_without_vnni(level: SimdLevel, kind: Kind) -> bool {
 
 /// Returns the width, in panels of 16 columns, of the next register tile if `left` panels remain to
 /// be computed.
-fn width(job: &Job<'_>, left: usize) -> usize {
+pub(super) fn width(job: &Job<'_>, left: usize) -> usize {
     let (level, kind) = (job.level, job.kind);
     if job.rows < min_wide_rows(kind) && is_avx512_without_vnni(level, kind) {
         return 1;
@@ -173,86 +183,58 @@ fn width(job: &Job<'_>, left: usize) -> usize {
     // Split four remaining panels as 2 + 2 instead of 3 + 1, because a tile that is one panel wide
     // does little arithmetic per load.
     let left = if left == 4 { 2 } else { left };
-    [6, TILE_PANELS, 2]
+    WIDTHS
         .into_iter()
         .find(|width| *width <= left && kernel::select(level, kind, job.height, *width).is_some())
         .unwrap_or(1)
-}
-
-/// Returns the number of tasks to aim for. With enough work each thread gets eight, so that all
-/// threads finish at about the same time.
-pub(super) fn task_count(rows: usize, inner: usize, columns: usize) -> usize {
-    let threads = thread_pool::threads();
-    match rows.max(8) * inner * columns / TASK {
-        0 | 1 => 1,
-        tasks => tasks.next_multiple_of(threads).min(8 * threads),
-    }
-}
-
-/// Runs the matmul on the thread pool.
-///
-/// # Safety
-/// The pointers are valid for the shapes, and no other thread uses out.
-pub(super) unsafe fn run(job: &Job<'_>) {
-    // Each task is a block of rows by a range of panels. The result doesn't depend on which thread
-    // runs a task.
-    let panels = job.columns.div_ceil(LANES);
-    let unit = width(job, panels);
-    // Every block of rows reads all weights, so few rows are only split to keep the threads busy.
-    let fewest_tasks = task_count(job.rows, job.inner, job.columns).min(2 * thread_pool::threads());
-    let row_blocks = job
-        .rows
-        .div_ceil(BLOCK_ROWS)
-        .max(fewest_tasks.div_ceil(panels.div_ceil(unit)));
-    let block = job.rows.div_ceil(row_blocks).next_multiple_of(job.height);
-    let row_blocks = job.rows.div_ceil(block);
-
-    // Tasks are as small as is worthwhile, so that the threads finish together.
-    let unit_work = block.max(8) * job.inner * LANES * unit;
-    let run = (TASK / unit_work).max(1) * unit;
-    let runs = panels.div_ceil(run);
-    thread_pool::for_each_in_ranges(row_blocks * runs, |task| {
-        let (first, from) = (task / runs * block, task % runs * run);
-        let rows = first..job.rows.min(first + block);
-        let panels = from..panels.min(from + run);
-        // SAFETY: tasks cover disjoint rectangles inside of `out`.
-        unsafe { rectangle(job, rows, panels) };
-    });
 }
 
 /// The buffer for a task's partial sums between slices of K.
 #[repr(C, align(64))]
 struct PartialSums([f32; BLOCK_ROWS * TILE_PANELS * LANES]);
 
-/// Runs one task: multiplies a block of rows by a range of panels, tile by tile.
-///
-/// # Safety
-/// Rows and panels lie inside the job, whose pointers are valid, and no other thread uses these outputs.
-unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
-    let mut room = MaybeUninit::<PartialSums>::uninit();
-    let room = room.as_mut_ptr();
-    let mut panel = panels.start;
-    while panel < panels.end {
-        let width = width(job, panels.end - panel);
-        let block_k = job.kind.slice();
-        for k0 in (0..job.inner).step_by(block_k) {
-            let run = KSlice {
-                rows: rows.clone(),
-                panel,
-                width,
-                k: k0..job.inner.min(k0 + block_k),
-            };
-            // SAFETY: the slice lies inside the job. The buffer fits a block of rows by
-            // `TILE_PANELS`, and wider tiles have at most four rows.
-            unsafe { run.compute(job, room) };
+/// A part of the output that one task computes.
+pub(super) struct Rectangle {
+    /// The block of rows that `rows` lie in. Its tiles share the prefetching of the next weights.
+    pub(super) block: Range<usize>,
+    pub(super) rows: Range<usize>,
+    pub(super) panels: Range<usize>,
+}
+
+impl Rectangle {
+    /// Multiplies the rows by the panels, tile by tile.
+    ///
+    /// # Safety
+    /// The rectangle lies inside the job, whose pointers are valid, and no other thread uses these
+    /// outputs. It has at most [`BLOCK_ROWS`] rows, and starts at the first row of a tile.
+    pub(super) unsafe fn compute(&self, job: &Job<'_>) {
+        let mut room = MaybeUninit::<PartialSums>::uninit();
+        let room = room.as_mut_ptr();
+        let mut panel = self.panels.start;
+        while panel < self.panels.end {
+            let width = width(job, self.panels.end - panel);
+            let block_k = job.kind.slice();
+            for k0 in (0..job.inner).step_by(block_k) {
+                let run = KSlice {
+                    block: self.block.clone(),
+                    rows: self.rows.clone(),
+                    panel,
+                    width,
+                    k: k0..job.inner.min(k0 + block_k),
+                };
+                // SAFETY: the slice lies inside the job. The buffer fits a block of rows by
+                // `TILE_PANELS`, and wider tiles have at most four rows.
+                unsafe { run.compute(job, room) };
+            }
+            panel += width;
         }
-        panel += width;
     }
 }
 
 /// A range of the K dimension in a few weight panels (16 columns each), and the input rows that are
 /// multiplied by those weights.
 struct KSlice {
+    block: Range<usize>,
     rows: Range<usize>,
     panel: usize,
     width: usize,
@@ -265,6 +247,10 @@ impl KSlice {
     /// them doesn't stall.
     fn prefetch(&self, job: &Job<'_>, tile: usize, tiles: usize) -> (usize, usize) {
         let (width, panel) = (self.width, job.kind.panel(job.inner));
+        if job.panels() == 1 && job.kind == Kind::F32 {
+            // Nothing precedes the only panel of a LoRA factor, so it prefetches its own lines.
+            return ((self.k.start + OWN_LINES_AHEAD) * LANES, 1);
+        }
         if self.k.len() < job.inner {
             return self.prefetch_next_slice(job, tile, tiles);
         }
@@ -274,7 +260,7 @@ impl KSlice {
             // With a single tile, an integer kernel of one panel prefetches on its own.
             Kind::Blocks(_) if width == 1 && tiles == 1 => 0,
             Kind::Blocks(_) => share.div_ceil(job.inner.div_ceil(BLOCK)),
-            _ if self.rows.len() >= 4 => width.div_ceil(tiles).min(MAX_LINES),
+            _ if self.block.len() >= 4 => width.div_ceil(tiles).min(MAX_LINES),
             // With few rows, relying on the hardware prefetcher is faster.
             _ => 0,
         };
@@ -308,13 +294,14 @@ impl KSlice {
     /// these outputs, and `room` must fit the partial sums.
     unsafe fn compute(&self, job: &Job<'_>, room: *mut PartialSums) {
         let width = self.width;
-        let tiles = self.rows.len().div_ceil(job.height);
+        let tiles = self.block.len().div_ceil(job.height);
+        let first_tile = (self.rows.start - self.block.start) / job.height;
         let panel = job.kind.panel(job.inner);
         // SAFETY: the panels and this slice of K lie inside w.
         let w = unsafe { job.w.add(self.panel * panel + job.kind.panel(self.k.start)) };
         let partial = room.cast::<f32>();
         let full_kernel = kernel::select(job.level, job.kind, job.height, width);
-        for (tile, row) in self.rows.clone().step_by(job.height).enumerate() {
+        for (tile, row) in (first_tile..).zip(self.rows.clone().step_by(job.height)) {
             let height = job.height.min(self.rows.end - row);
             let (x, x_stride) = match job.kind {
                 Kind::Blocks(_) => {

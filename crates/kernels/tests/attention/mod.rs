@@ -233,9 +233,8 @@ fn one_by_one_and_in_chunks_over_pages_gives_the_bits_of_a_pass() {
             }
             let mut out = vec![0.0; len * row];
             for i in 0..len {
-                let places = PagePositions::new(vec![(table[i / PAGE], i % PAGE)]).unwrap();
                 let keys = i * key_row..(i + 1) * key_row;
-                pages.append(1, &places, &x.k[keys.clone()], &x.v[keys]);
+                write(&mut pages, 1, &table, i, &x.k[keys.clone()], &x.v[keys]);
                 let span = Span {
                     start: 0,
                     len: 1,
@@ -262,7 +261,7 @@ fn one_by_one_and_in_chunks_over_pages_gives_the_bits_of_a_pass() {
                 for first in (0..len).step_by(chunk) {
                     let n = chunk.min(len - first);
                     let keys = first * key_row..(first + n) * key_row;
-                    pages.write(0, &table, first, &x.k[keys.clone()], &x.v[keys]);
+                    write(&mut pages, 0, &table, first, &x.k[keys.clone()], &x.v[keys]);
                     let span = Span {
                         start: 0,
                         len: n,
@@ -298,7 +297,7 @@ fn an_f16_cache_is_half_as_large_and_gives_the_same_bits_at_every_level() {
     let mut pages = Pages::new(heads, KvDtype::F16, 1, 4);
     let all: Vec<u32> = pages.grow().collect();
     let (written, table) = all.split_at(2);
-    pages.write(0, written, 0, &x.k, &x.v);
+    write(&mut pages, 0, written, 0, &x.k, &x.v);
     for i in 0..21 {
         pages.copy_position((written[i / PAGE], i % PAGE), (table[i / PAGE], i % PAGE));
     }
@@ -344,8 +343,8 @@ fn what_stands_beyond_a_sequence_is_never_looked_at() {
         let mut pages = Pages::new(heads, KvDtype::F32, 1, 32);
         let table: Vec<u32> = pages.grow().collect();
         let poison = vec![f32::NAN; 32 * PAGE * heads.key_row()];
-        pages.write(0, &table, 0, &poison, &poison);
-        pages.write(0, &table, 0, &x.k, &x.v);
+        write(&mut pages, 0, &table, 0, &poison, &poison);
+        write(&mut pages, 0, &table, 0, &x.k, &x.v);
         let mut out = vec![0.0; x.q.len()];
         let span = Span {
             start: 0,
@@ -388,6 +387,18 @@ fn gradients_on(
     let rows = x.all(heads, segments);
     backward_at(level, unit, threads, rows, &out, &stats, probe, to);
     d
+}
+
+/// Writes keys and values to a sequence, from position `first` on.
+fn write(pages: &mut Pages, layer: usize, table: &[u32], first: usize, k: &[f32], v: &[f32]) {
+    let span = Span {
+        start: 0,
+        len: k.len() / pages.heads().key_row(),
+        first,
+        table,
+        window: NO_WINDOW,
+    };
+    pages.write(layer, &PageWrites::new(&[span]), k, v);
 }
 
 /// Computes reference gradients in f64.
@@ -475,6 +486,7 @@ fn compare_gradients_with_f64(has_gradient: fn(usize) -> bool) {
         }
         for how in [
             (simd_level(), 1000),
+            (simd_level(), 24),
             (SimdLevel::Avx2, 1),
             (SimdLevel::Portable, 1000),
         ] {

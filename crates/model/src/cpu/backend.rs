@@ -9,6 +9,7 @@ use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, KvCache,
     LoadOptions, NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
     TopK, TopKRequest,
+    adapter::{LoraPair, PackedPair},
     backend::{Backend, DeviceData, KvStorage, downcast, downcast_mut, downcast_ref},
     decoder::{PassResult, SamplingPass},
     gradients::LayerGradients,
@@ -41,13 +42,17 @@ pub(crate) fn load(
 
 /// Packs the adapter's matrices for the matmuls of the forward pass.
 pub(crate) fn prepare_adapter(adapter: &Adapter) -> Result<()> {
-    let mut pairs: Vec<_> = adapter.pairs().map(|(_, _, pair)| (pair, Ok(()))).collect();
-    thread_pool::for_each_chunk(&mut pairs, 1, |_, pairs| {
-        for (pair, result) in pairs {
-            *result = pair.packed().map(drop);
-        }
-    });
-    Ok(pairs.into_iter().try_for_each(|(_, result)| result)?)
+    pack_in_parallel(adapter, LoraPair::packed)
+}
+
+/// Packs all pairs in one loop. Each would otherwise be packed on first use, in two tiny loops.
+fn pack_in_parallel(
+    adapter: &Adapter,
+    pack: fn(&LoraPair) -> candle_core::Result<&PackedPair>,
+) -> Result<()> {
+    let pairs: Vec<_> = adapter.pairs().map(|(_, _, pair)| pair).collect();
+    let results = thread_pool::map(pairs.len(), |index| pack(pairs[index]).map(drop));
+    Ok(results.into_iter().collect::<Result<(), _>>()?)
 }
 
 impl Backend for CpuModel {
@@ -188,6 +193,7 @@ impl Backend for CpuModel {
         gradient_filter: f32,
         gradients: &mut Gradients,
     ) -> Result<()> {
+        pack_in_parallel(adapter, LoraPair::packed_backward)?;
         let mut saved: CpuActivations = downcast(saved)?;
         let mut scored = saved.scored.take().ok_or(ModelError::AnotherDecoder)?;
         let d = if let Some(top_k) = &scored.top_k {

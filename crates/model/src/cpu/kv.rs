@@ -6,7 +6,7 @@ use tina_model_files::Result;
 
 use crate::{
     backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
-    kernels::attention::{self, Heads, KvDtype, Pages},
+    kernels::attention::{self, Heads, KvDtype, PageWrites, Pages},
     kv::{KvCache, PassStates, PendingPrefill, SlotPlan},
 };
 
@@ -16,7 +16,6 @@ const SLAB_BYTES: usize = 16 << 20;
 #[derive(Debug)]
 pub(crate) struct CpuPages {
     pages: Pages,
-    heads: Heads,
     page_bytes: usize,
     /// The number of floats in a sequence's recurrent state.
     state_floats: usize,
@@ -34,7 +33,6 @@ impl CpuPages {
         let slab = (SLAB_BYTES / page_bytes.max(1)).clamp(1, max_pages);
         Self {
             pages: Pages::new(heads, dtype, layers, slab),
-            heads,
             page_bytes,
             state_floats,
         }
@@ -106,23 +104,9 @@ impl KvCache {
         [q, k, v]: [&[f32]; 3],
         out: &mut [f32],
     ) -> Result<()> {
-        let (CpuPages { pages, heads, .. }, spans) = self.pages_of_pass(prompts, plan, window)?;
-        let row = heads.key_row();
-        let written = match &plan.places {
-            Some(_) => &spans[..prompts.len()],
-            None => &spans[..],
-        };
-        let mut end = 0;
-        for span in written {
-            end = span.start + span.len;
-            let range = span.start * row..end * row;
-            let (k, v) = (&k[range.clone()], &v[range]);
-            pages.write(layer, span.table, span.first, k, v);
-        }
-        if let Some(places) = &plan.places {
-            let decode_rows = end * row..;
-            pages.append(layer, places, &k[decode_rows.clone()], &v[decode_rows]);
-        }
+        let (CpuPages { pages, .. }, spans) = self.pages_of_pass(prompts, plan, window)?;
+        let writes = plan.writes.get_or_init(|| PageWrites::new(&spans));
+        pages.write(layer, writes, k, v);
         attention::attend(pages, layer, &spans, q, out, None);
         Ok(())
     }

@@ -9,7 +9,7 @@ use super::{
 use crate::kernels::{
     delta_net::DeltaRows,
     elementwise,
-    matmul::{Addend, Epilogue, LoraTerm},
+    matmul::{Addend, Epilogue, LoraTerm, Projection, project_all},
     rows,
 };
 use tina_model_files::{Result, lora::LoraModule};
@@ -99,8 +99,8 @@ impl LayerForward<'_> {
             &mut w.normed,
             buffer,
         );
-        self.linear(Gate, x, lora_hidden, Addend::Nothing, &mut a.gate)?;
-        self.linear(Up, x, lora_hidden, Addend::Nothing, &mut a.up)?;
+        let outputs = [Output::of(Gate, &mut a.gate), Output::of(Up, &mut a.up)];
+        self.linears(x, lora_hidden, outputs)?;
         resize_buffer(&mut w.inner, a.gate.len());
         let rounded = buffer.bf16_rows(model.format, a.gate.len());
         rows::gate_mul(model.activation, &a.gate, &a.up, &mut w.inner, rounded);
@@ -140,25 +140,55 @@ impl LayerForward<'_> {
         add: Addend<'_>,
         out: &mut Vec<f32>,
     ) -> Result<()> {
-        let linear = &self.layer.linears[module as usize];
-        let mut then = Epilogue {
-            bias: linear.bias.as_deref(),
-            lora: None,
-            add,
-        };
-        if let Some(lora) = &self.lora
-            && let Some(pair) = lora.pair(module)
-        {
-            let hidden = &mut lora_hidden[module as usize];
-            lora.project_down(module, pair, x, hidden)?;
-            let (stride, b) = (pair.rank(), &pair.packed()?.b);
-            then.lora = Some(LoraTerm {
-                lora_hidden: hidden,
-                stride,
-                b,
-            });
+        self.linears(x, lora_hidden, [Output { module, add, out }])
+    }
+
+    /// Does the same as [`Self::linear`] for several modules that have the same input.
+    pub(crate) fn linears<const N: usize>(
+        &self,
+        x: Operand<'_>,
+        lora_hidden: &mut [Vec<f32>; 7],
+        outputs: [Output<'_>; N],
+    ) -> Result<()> {
+        if let Some(lora) = &self.lora {
+            let modules = outputs.each_ref().map(|output| output.module);
+            lora.project_down(&modules, x, lora_hidden)?;
         }
-        linear.apply(x, then, out);
+
+        let mut projections = Vec::with_capacity(N);
+        for Output { module, add, out } in outputs {
+            let linear = &self.layer.linears[module as usize];
+            let mut epilogue = Epilogue {
+                bias: linear.bias.as_deref(),
+                lora: None,
+                add,
+            };
+            if let Some(pair) = self.lora.as_ref().and_then(|lora| lora.pair(module)) {
+                epilogue.lora = Some(LoraTerm {
+                    lora_hidden: &lora_hidden[module as usize],
+                    stride: pair.rank(),
+                    b: &pair.packed()?.b,
+                });
+            }
+            let w = &linear.forward;
+            resize_buffer(out, x.wide.len() / w.inner() * w.columns());
+            projections.push(Projection { w, out, epilogue });
+        }
+        project_all(x.rows, &mut projections, 1.0);
         Ok(())
+    }
+}
+
+/// A linear layer, the buffer for its output, and what is added to that.
+pub(crate) struct Output<'a> {
+    module: LoraModule,
+    add: Addend<'a>,
+    out: &'a mut Vec<f32>,
+}
+
+impl<'a> Output<'a> {
+    pub(crate) fn of(module: LoraModule, out: &'a mut Vec<f32>) -> Self {
+        let add = Addend::Nothing;
+        Self { module, add, out }
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     dropout::DropMask,
     kernels::{
         elementwise,
-        matmul::{Addend, Epilogue, LoraTerm, lora_gradient, matmul, matmul_scaled},
+        matmul::{Addend, Epilogue, LoraGradient, LoraTerm, lora_gradients, matmul, matmul_scaled},
         row_selection::RowSelection,
     },
 };
@@ -128,11 +128,22 @@ impl LayerBackward<'_> {
         let (rank, packed) = (pair.rank(), pair.packed_backward()?);
         let u = &mut scratch.lora_hidden_grad;
         resize_buffer(u, x.len() / inner * rank);
-        operand.multiply_by(&packed.b, u, self.lora.scale);
-        lora_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
+        operand.multiply_by(vec![(&packed.b, u)], self.lora.scale);
+        let dropped_out = mask.as_ref().map(|mask| mask.apply(x, inner));
+        let gradient = |u, x, out| LoraGradient {
+            u,
+            rank,
+            x,
+            scale: 1.0,
+            out,
+        };
+        lora_gradients(&mut [
+            gradient(lora_hidden, d, &mut sums.b),
+            gradient(u, dropped_out.as_deref().unwrap_or(x), &mut sums.a),
+        ]);
+        drop(dropped_out);
         match mask {
             None => {
-                lora_gradient(u, rank, x, 1.0, &mut sums.a);
                 let lora = Some(LoraTerm {
                     lora_hidden: u,
                     stride: rank,
@@ -141,7 +152,6 @@ impl LayerBackward<'_> {
                 matmul(operand.rows, w, d_x, Epilogue { lora, ..then });
             }
             Some(mask) => {
-                lora_gradient(u, rank, &mask.apply(x, inner), 1.0, &mut sums.a);
                 matmul(operand.rows, w, d_x, then);
                 let mut through = vec![0f32; d_x.len()];
                 matmul_scaled(u, &packed.a, &mut through, 1.0);

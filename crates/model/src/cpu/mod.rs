@@ -36,7 +36,10 @@ mod top_k;
 mod training;
 mod vocabulary;
 
-use std::sync::{Arc, Mutex};
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
@@ -47,7 +50,7 @@ use crate::{
         matmul::{Epilogue, FrozenMatrix, WeightFormat, matmul, matmul_scaled},
         memory::resize_buffer,
         row_selection::RowSelection,
-        rows,
+        rows, thread_pool,
     },
     load::{LayerNorms, RmsNorm},
     lock,
@@ -141,23 +144,19 @@ impl CpuLinear {
 
     /// Computes x Wᵀ without an adapter.
     pub(crate) fn project(&self, x: Operand<'_>, out: &mut Vec<f32>) {
-        self.apply(x, Epilogue::default(), out);
-    }
-
-    /// Computes x Wᵀ, `[rows, outer]`, with a fused epilogue (bias, LoRA and residual).
-    fn apply(&self, x: Operand<'_>, then: Epilogue<'_>, out: &mut Vec<f32>) {
         let rows = x.wide.len() / self.forward.inner();
         resize_buffer(out, rows * self.forward.columns());
-        matmul(x.rows, &self.forward, out, then);
+        matmul(x.rows, &self.forward, out, Epilogue::default());
     }
 
     /// Looks up the rows `ids` of an embedding, `[ids, inner]`.
     fn gather(&self, ids: &[u32], out: &mut Vec<f32>) {
         let inner = self.forward.inner();
         resize_buffer(out, ids.len() * inner);
-        for (row, id) in out.chunks_exact_mut(inner).zip(ids) {
-            self.forward.column(*id as usize, row);
-        }
+        // Each weight lies in another cache line, so even one row is worth a task.
+        thread_pool::for_each_chunk(out, inner, |index, row| {
+            self.forward.column(ids[index] as usize, row);
+        });
     }
 }
 
@@ -210,20 +209,27 @@ impl<'a> LayerLora<'a> {
             .map(|(dropout, keys)| DropMask::new(dropout, keys, self.layer, module as usize))
     }
 
-    /// Computes the LoRA down-projection s · dropout(x) · Aᵀ, `[rows, rank]`.
+    /// Computes the LoRA down-projection s · dropout(x) · Aᵀ, `[rows, rank]`, of each of `modules`
+    /// that has LoRA weights.
     fn project_down(
         &self,
-        module: LoraModule,
-        pair: &LoraPair,
+        modules: &[LoraModule],
         x: Operand<'_>,
-        lora_hidden: &mut Vec<f32>,
+        lora_hidden: &mut [Vec<f32>; 7],
     ) -> Result<()> {
-        let a = &pair.packed()?.a;
-        resize_buffer(lora_hidden, x.wide.len() / a.inner() * a.columns());
-        match self.mask(module) {
-            None => x.multiply_by(a, lora_hidden, self.scale),
-            Some(mask) => matmul_scaled(&mask.apply(x.wide, a.inner()), a, lora_hidden, self.scale),
+        let mut factors = Vec::with_capacity(modules.len());
+        for (module, out) in LoraModule::ALL.into_iter().zip(lora_hidden) {
+            let Some(pair) = self.pair(module).filter(|_| modules.contains(&module)) else {
+                continue;
+            };
+            let a = &pair.packed()?.a;
+            resize_buffer(out, x.wide.len() / a.inner() * a.columns());
+            match self.mask(module) {
+                None => factors.push((a, &mut out[..])),
+                Some(mask) => matmul_scaled(&mask.apply(x.wide, a.inner()), a, out, self.scale),
+            }
         }
+        x.multiply_by(factors, self.scale);
         Ok(())
     }
 }
@@ -304,8 +310,15 @@ impl CpuModel {
     /// Applies RoPE in place to all heads of x, `[rows, heads * width]`. A `sign` of −1 applies the
     /// inverse rotation, which is the backward pass.
     pub(crate) fn apply_rope(&self, x: &mut [f32], angles: &CosSin, sign: f32) {
-        let stride = x.len().checked_div(angles.rows).unwrap_or(0);
-        let (cos, sin) = (&angles.cos, &angles.sin);
+        self.apply_rope_to_rows(x, angles, 0..angles.rows, sign);
+    }
+
+    /// Does the same as [`Self::apply_rope`] if x has only these `rows` of the pass.
+    fn apply_rope_to_rows(&self, x: &mut [f32], angles: &CosSin, rows: Range<usize>, sign: f32) {
+        let stride = x.len().checked_div(rows.len()).unwrap_or(0);
+        let half = angles.cos.len().checked_div(angles.rows).unwrap_or(0);
+        let part = rows.start * half..rows.end * half;
+        let (cos, sin) = (&angles.cos[part.clone()], &angles.sin[part]);
         rows::apply_rope_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);
     }
 

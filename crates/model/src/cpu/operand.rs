@@ -4,7 +4,10 @@ use half::bf16;
 
 use crate::kernels::{
     bf16::to_bf16,
-    matmul::{MatmulInput, Packed, TiledRows, WeightFormat, matmul_scaled, matmul_scaled_tiles},
+    matmul::{
+        Epilogue, MatmulInput, Packed, Projection, TiledRows, WeightFormat, matmul_scaled_tiles,
+        project_all,
+    },
     memory::resize_buffer,
 };
 
@@ -16,12 +19,22 @@ pub(crate) struct Operand<'a> {
 }
 
 impl Operand<'_> {
-    /// Computes `out = scale · x · factor` for a LoRA factor, on the matrix unit if the model uses it.
-    pub(super) fn multiply_by(self, factor: &Packed, out: &mut [f32], scale: f32) {
-        match self.rows {
-            MatmulInput::Tiles(tiles) => matmul_scaled_tiles(tiles, factor, out, scale),
-            _ => matmul_scaled(self.wide, factor, out, scale),
+    /// Computes `out = scale · x · factor` for some LoRA factors and their outputs, on the matrix unit
+    /// if the model uses it.
+    pub(super) fn multiply_by(self, factors: Vec<(&Packed, &mut [f32])>, scale: f32) {
+        if let MatmulInput::Tiles(tiles) = self.rows {
+            for (factor, out) in factors {
+                matmul_scaled_tiles(tiles, factor, out, scale);
+            }
+            return;
         }
+
+        let mut projections = Vec::with_capacity(factors.len());
+        for (w, out) in factors {
+            let epilogue = Epilogue::default();
+            projections.push(Projection { w, out, epilogue });
+        }
+        project_all(MatmulInput::F32(self.wide), &mut projections, scale);
     }
 }
 

@@ -11,7 +11,11 @@ use super::{
     sampled_rows::{ReusedRows, stored_buffers},
     training::OwnRows,
 };
-use crate::{adapter::Adapter, kernels::delta_net::DeltaRows, packed_rows::PackedRows};
+use crate::{
+    adapter::Adapter,
+    kernels::{delta_net::DeltaRows, task_size::for_each_row_block},
+    packed_rows::PackedRows,
+};
 use tina_model_files::Result;
 
 /// Computes attention for all rows of the pass, and hands the missing rows their part. Models with
@@ -25,20 +29,23 @@ struct AllRows<'a> {
 impl Attend for AllRows<'_> {
     fn attend(&mut self, layer: &Attention, missing: &mut Activations) -> Result<()> {
         let (found, all) = (self.found, &mut *self.all);
-        found.insert_missing(&missing.q, &mut all.q);
-        found.insert_missing(&missing.k, &mut all.k);
-        found.insert_missing(&missing.v, &mut all.v);
+        found.insert_missing(
+            &[&missing.q, &missing.k, &missing.v],
+            vec![&mut all.q, &mut all.k, &mut all.v],
+        );
         resize_buffer(&mut all.attn_output, all.q.len());
         self.own.attend(layer, all)?;
 
         let width = self.own.heads.query_row();
-        for (to, row) in missing
-            .attn_output
-            .chunks_exact_mut(width)
-            .zip(&found.missing)
-        {
-            to.copy_from_slice(&all.attn_output[row * width..][..width]);
-        }
+        for_each_row_block(
+            vec![&mut missing.attn_output],
+            found.missing.len(),
+            |rows, blocks| {
+                for (to, row) in blocks[0].chunks_exact_mut(width).zip(&found.missing[rows]) {
+                    to.copy_from_slice(&all.attn_output[row * width..][..width]);
+                }
+            },
+        );
         Ok(())
     }
 
@@ -78,18 +85,16 @@ impl CpuModel {
             let forward = self.layer(layer, rope, Some(saved.lora(adapter, layer)));
             forward.run(&mut missing, &mut next, &mut attend, w)?;
 
-            for (computed, buffer) in stored_buffers(&mut missing)
-                .into_iter()
-                .zip(stored_buffers(&mut all))
-            {
-                found.insert_missing(computed, buffer);
-            }
+            let computed = stored_buffers(&mut missing);
+            let computed: Vec<_> = computed.iter().map(|buffer| &buffer[..]).collect();
+            let buffers = stored_buffers(&mut all).into_iter().map(Vec::as_mut_slice);
+            found.insert_missing(&computed, buffers.collect());
             saved.layers.layers.push(SavedLayer::Full(Box::new(all)));
             mem::swap(&mut missing.input, &mut next);
         }
 
         found.read_last(&mut saved.last);
-        found.insert_missing(&missing.input, &mut saved.last);
+        found.insert_missing(&[&missing.input], vec![&mut saved.last]);
         w.layer = missing;
         w.next = next;
         Ok(())

@@ -7,6 +7,7 @@
 use std::{
     collections::{HashMap, HashSet},
     ops::Range,
+    slice,
     sync::{Arc, Mutex},
 };
 
@@ -17,15 +18,13 @@ use super::{
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
     decoder::SamplingPass,
-    kernels::thread_pool,
+    kernels::{task_size::for_each_row_block, thread_pool},
     memory::cpu_available,
     packed_rows::PackedRows,
 };
 use tina_model_files::lora::LoraModule;
 
 const RECORDS_PER_SLAB: usize = 64;
-/// Each task of the thread pool reads this many records.
-const ROWS_PER_TASK: usize = 16;
 /// A training pass wants this multiple of its new activations to be available, because its logits,
 /// its gradients and other runs on the machine need memory at the same time.
 const TRAINING_HEADROOM: usize = 2;
@@ -280,13 +279,12 @@ pub(crate) struct ReusedRows {
 impl ReusedRows {
     pub(super) fn read_layer(&self, layer: usize, activations: &mut Activations) {
         let parts = &self.store.layout.layers[layer];
-        for (buffer, part) in stored_buffers(activations).into_iter().zip(parts) {
-            self.read(&self.records, part, buffer);
-        }
+        self.read(&self.records, parts, stored_buffers(activations));
     }
 
     pub(super) fn read_last(&self, output: &mut Vec<f32>) {
-        self.read(&self.records, &self.store.layout.last, output);
+        let part = slice::from_ref(&self.store.layout.last);
+        self.read(&self.records, part, vec![output]);
     }
 
     /// Reads the logits of `rows`. If any of them has none, it returns false and reads nothing.
@@ -303,30 +301,49 @@ impl ReusedRows {
                 .is_some_and(|record| record.len() == part.end)
         });
         if has_all {
-            self.read(&records, part, logits);
+            self.read(&records, slice::from_ref(part), vec![logits]);
         }
         has_all
     }
 
-    /// Copies the rows of `computed` to the places of the missing rows in `all`.
-    pub(super) fn insert_missing(&self, computed: &[f32], all: &mut [f32]) {
-        let width = all.len() / self.records.len();
-        for (index, row) in self.missing.iter().enumerate() {
-            write_row(computed, index, &mut all[row * width..][..width]);
+    /// Copies the rows of each `computed` matrix to the places of the missing rows in its partner in
+    /// `all`.
+    pub(super) fn insert_missing(&self, computed: &[&[f32]], all: Vec<&mut [f32]>) {
+        if self.missing.is_empty() {
+            return;
         }
+        for_each_row_block(all, self.records.len(), |rows, blocks| {
+            let index_of = |row: usize| self.missing.partition_point(|missing| *missing < row);
+            for index in index_of(rows.start)..index_of(rows.end) {
+                let row = self.missing[index] - rows.start;
+                for (computed, block) in computed.iter().zip(blocks.iter_mut()) {
+                    let width = block.len() / rows.len();
+                    write_row(computed, index, &mut block[row * width..][..width]);
+                }
+            }
+        });
     }
 
-    fn read(&self, records: &[Option<Allocation>], part: &Range<usize>, matrix: &mut Vec<f32>) {
-        let width = part.len();
-        resize_buffer(matrix, records.len() * width);
+    /// Copies each of the `parts` of the records to the rows of one of the `matrices`.
+    fn read(
+        &self,
+        records: &[Option<Allocation>],
+        parts: &[Range<usize>],
+        matrices: Vec<&mut Vec<f32>>,
+    ) {
+        let mut resized = Vec::with_capacity(parts.len());
+        for (matrix, part) in matrices.into_iter().zip(parts) {
+            resize_buffer(matrix, records.len() * part.len());
+            resized.push(&mut matrix[..]);
+        }
+
         let slabs = lock(&self.store.slabs);
-        thread_pool::for_each_chunk(matrix, ROWS_PER_TASK * width, |task, rows| {
-            for (row, record) in rows
-                .chunks_exact_mut(width)
-                .zip(&records[task * ROWS_PER_TASK..])
-            {
-                if let Some(record) = record {
-                    row.copy_from_slice(&slabs.get(record)[part.clone()]);
+        for_each_row_block(resized, records.len(), |rows, blocks| {
+            for (row, record) in records[rows].iter().enumerate() {
+                let Some(record) = record else { continue };
+                let values = slabs.get(record);
+                for (part, block) in parts.iter().zip(blocks.iter_mut()) {
+                    block[row * part.len()..][..part.len()].copy_from_slice(&values[part.clone()]);
                 }
             }
         });

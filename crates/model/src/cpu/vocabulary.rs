@@ -20,8 +20,9 @@ use super::{
 use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb, each_row},
     kernels::{
-        elementwise,
+        math,
         matmul::{Epilogue, FrozenMatrix, MatmulInput, WeightFormat, matmul},
+        memory::temporary_zeros,
         thread_pool,
     },
     packed_rows::Target,
@@ -172,7 +173,7 @@ impl CpuModel {
                 w_out = Some(self.output().for_gradients(&mut transposed));
                 early = Some(EarlyBackward {
                     logprob_grads: Vec::new(),
-                    d_hidden: vec![0.0; saved.hidden.len()],
+                    d_hidden: temporary_zeros(saved.hidden.len()),
                 });
             }
 
@@ -228,7 +229,7 @@ impl CpuModel {
         }
 
         let vocab = self.output().forward.columns();
-        let mut d_hidden = vec![0f32; hidden.len()];
+        let mut d_hidden = temporary_zeros(hidden.len());
         self.with_workspace(|w| {
             let _hot = thread_pool::keep_awake();
             let mut transposed = w.scratch.weight.take();
@@ -323,7 +324,7 @@ impl CpuModel {
     pub(super) fn add_to_rows(&self, chunk: Chunk<'_>, d_targets: &[f32], d_hidden: &mut [f32]) {
         let width = self.hidden();
         for (row, d) in rows_of(chunk.targets).zip(d_targets.chunks_exact(width)) {
-            elementwise::add(&mut d_hidden[row * width..][..width], d);
+            math::add(d, &mut d_hidden[row * width..][..width]);
         }
     }
 

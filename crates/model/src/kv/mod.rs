@@ -23,7 +23,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-use std::{any::Any, sync::Arc};
+use std::{any::Any, sync::Arc, sync::OnceLock};
 
 use self::pool::{Lease, PagePool};
 pub use self::prompts::{PendingPrefill, shared_prefix_len};
@@ -31,7 +31,7 @@ pub(crate) use self::state::PassStates;
 use self::state::SequenceState;
 use crate::{
     backend::{DeviceData, KvLayout, KvStorage, downcast_mut, downcast_ref},
-    kernels::attention::{PAGE, PagePositions, Span},
+    kernels::attention::{PAGE, PageWrites, Span},
     packed_rows::prefix_hashes,
 };
 use tina_model_files::{ModelError, Result};
@@ -117,9 +117,8 @@ pub(crate) struct SlotPlan {
     /// For each new token, the hash of the token prefix that ends with it, or `None` if training
     /// can't reuse its activations.
     pub(crate) keys: Vec<Option<u64>>,
-    /// The KV cache page and offset of each new token. They are set only on a CPU, when every
-    /// sequence gets exactly one token.
-    pub(crate) places: Option<PagePositions>,
+    /// On a CPU, the first layer finds the pages that all rows of the pass are written to.
+    pub(crate) writes: OnceLock<PageWrites>,
 }
 
 impl KvCache {
@@ -381,15 +380,11 @@ impl KvCache {
             (first..first + n).map(move |position| (slot, position as u32))
         };
         let (rows, positions): (Vec<usize>, Vec<u32>) = runs.iter().flat_map(each).unzip();
-        let mut places = Vec::new();
         for (i, slot) in rows.iter().enumerate() {
             let place = &mut self.slots[*slot];
-            match place.next_place(&mut self.pool) {
-                Ok(found) => places.push(found),
-                Err(error) => {
-                    rows[..i].iter().for_each(|s| self.slots[*s].decoded -= 1);
-                    return Err(error);
-                }
+            if let Err(error) = place.next_place(&mut self.pool) {
+                rows[..i].iter().for_each(|s| self.slots[*s].decoded -= 1);
+                return Err(error);
             }
             place.decoded += 1;
         }
@@ -403,13 +398,11 @@ impl KvCache {
             place.prefix_hash = place.pass_hashes.last().copied().flatten();
             keys.extend(&place.pass_hashes);
         }
-        // No sequence appears twice in a step, and each sequence writes only to its own pages.
-        let single = runs.iter().all(|(_, _, n)| *n == 1);
         Ok(SlotPlan {
             runs,
             positions,
             keys,
-            places: single.then(|| PagePositions::new(places)).flatten(),
+            writes: OnceLock::new(),
         })
     }
 

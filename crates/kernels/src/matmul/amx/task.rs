@@ -13,11 +13,8 @@ use super::{
 };
 use crate::{
     attention::lanes::{Lanes, Portable, dispatch_simd},
-    matmul::{
-        Addend,
-        packed::Line,
-        tile::{Finish, task_count},
-    },
+    loop_trace,
+    matmul::{Addend, packed::Line, tasks::task_count, tile::Finish},
     simd_level,
     thread_pool::{self, Shared},
 };
@@ -70,6 +67,7 @@ pub(super) fn run(unit: MatrixUnit, job: &Job<'_>) {
     let width = width.next_multiple_of(BLOCK);
     let column_ranges = panels.div_ceil(width);
 
+    loop_trace::next_loop_streams(|| x.inner() * job.columns * size_of::<half::bf16>());
     // A task prefetches the first weights of the next one, so the same thread should run that.
     thread_pool::for_each_in_ranges(row_ranges * column_ranges, |index| {
         let group = index / column_ranges * height;

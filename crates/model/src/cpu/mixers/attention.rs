@@ -2,14 +2,18 @@
 
 use crate::attention::Attention;
 use crate::cpu::{
-    Activations, Attend, Operand, Workspace, backward::LayerBackward, layer::LayerForward,
+    Activations, Attend, Operand, Workspace,
+    backward::LayerBackward,
+    layer::{LayerForward, Output},
 };
 use crate::kernels::{
     attention::{self, AttentionRows},
     matmul::{self, Addend},
     memory::resize_buffer,
     rows,
+    task_size::for_each_row_block,
 };
+use crate::rotary::RopeAngles;
 use tina_model_files::{
     Result,
     lora::LoraModule::{K, Q, V},
@@ -27,35 +31,37 @@ impl LayerForward<'_> {
     ) -> Result<()> {
         let (layer, rope) = (self.layer, &self.rope[attention.rotation]);
 
-        let projected = match layer.norms.q {
+        let q = match layer.norms.q {
             Some(_) => &mut a.raw_q,
             None => &mut a.q,
         };
-        if attention.gated {
-            self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, joined)?;
-            resize_buffer(projected, joined.len() / 2);
-            resize_buffer(&mut a.output_gate, joined.len() / 2);
-            let width = self.model.heads.width;
-            rows::split_pairs(joined, width, projected, &mut a.output_gate);
+        let k = match layer.norms.k {
+            Some(_) => &mut a.raw_k,
+            None => &mut a.k,
+        };
+        let projected = if attention.gated {
+            &mut *joined
         } else {
-            self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, projected)?;
+            &mut *q
+        };
+        let outputs = [
+            Output::of(Q, projected),
+            Output::of(K, k),
+            Output::of(V, &mut a.v),
+        ];
+        self.linears(x, &mut a.lora_hidden, outputs)?;
+        if attention.gated {
+            resize_buffer(q, joined.len() / 2);
+            resize_buffer(&mut a.output_gate, joined.len() / 2);
+            rows::split_pairs(joined, self.model.heads.width, q, &mut a.output_gate);
         }
         if let Some(norm) = &layer.norms.q {
             norm.run(&a.raw_q, &mut a.q);
         }
-        self.model.apply_rope(&mut a.q, rope.queries(), 1.0);
-
-        match &layer.norms.k {
-            None => self.linear(K, x, &mut a.lora_hidden, Addend::Nothing, &mut a.k)?,
-            Some(norm) => {
-                self.linear(K, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_k)?;
-                norm.run(&a.raw_k, &mut a.k);
-            }
+        if let Some(norm) = &layer.norms.k {
+            norm.run(&a.raw_k, &mut a.k);
         }
-        self.model.apply_rope(&mut a.k, &rope.keys, 1.0);
-        self.linear(V, x, &mut a.lora_hidden, Addend::Nothing, &mut a.v)?;
-        self.model.kv_dtype().round(&mut a.k);
-        self.model.kv_dtype().round(&mut a.v);
+        self.rotate_and_round(rope, a);
 
         resize_buffer(&mut a.attn_output, a.q.len());
         attend.attend(attention, a)?;
@@ -65,6 +71,20 @@ impl LayerForward<'_> {
             rows::sigmoid_mul(&a.output_gate, &a.ungated, &mut a.attn_output);
         }
         Ok(())
+    }
+
+    /// Applies RoPE to the queries and keys, and rounds the keys and values as the KV cache does.
+    fn rotate_and_round(&self, rope: &RopeAngles, a: &mut Activations) {
+        let (model, dtype) = (self.model, self.model.kv_dtype());
+        let matrices = vec![&mut a.q[..], &mut a.k[..], &mut a.v[..]];
+        for_each_row_block(matrices, rope.keys.rows, |rows, blocks| {
+            if let [q, k, v] = blocks {
+                model.apply_rope_to_rows(q, rope.queries(), rows.clone(), 1.0);
+                model.apply_rope_to_rows(k, &rope.keys, rows, 1.0);
+                dtype.round(k);
+                dtype.round(v);
+            }
+        });
     }
 }
 
