@@ -17,6 +17,7 @@ from pathlib import Path
 
 import ablations
 import baselines
+import cores
 import dips
 import distillation
 import dry_runs
@@ -78,6 +79,7 @@ TABLES = {
         ("intents150.csv", "intents150_test.csv", "receipts.jsonl"),
     ),
     "word_problems": Benchmark(ablations.measure_word_problems, (ASDIV,)),
+    "cores": Benchmark(cores.measure, (gsm8k_race.DATASET,)),
     "trl_replay": Benchmark(trl_replay.measure),
     "gpu_cost": Benchmark(dry_runs.measure_cost, (dry_runs.DATASET,)),
     "distillation_cost": Benchmark(dry_runs.measure_distillation_cost, (dry_runs.DATASET,)),

@@ -4,12 +4,14 @@
 //!   and with the processor's `peak`.
 //! - `side`: a single measurement of Tina, without other frameworks. The modules `attention`,
 //!   `decode`, `text`, `turns` and `train` implement the workloads.
+//! - `cores`: a training run on more cores than this machine has, modelled from its parallel loops.
 //! - `gpu`: inference and training on a GPU.
 //! - `dry`: a training run at its real size on emulated GPUs.
 //! - `cluster`: a coordinator under load from many simulated workers.
 
 mod attention;
 mod cluster;
+mod cores;
 mod cpu;
 mod decode;
 mod dry;
@@ -20,7 +22,11 @@ mod text;
 mod train;
 mod turns;
 
-use std::{fs, process::ExitCode};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use clap::{Parser, Subcommand};
 
@@ -40,6 +46,7 @@ enum Command {
     /// Measure only Tina, without other frameworks, and print the results as one line of JSON
     #[command(subcommand)]
     Side(side::Side),
+    Cores(cores::Args),
     Gpu(gpu::Args),
     Dry(dry::Args),
     Cluster(cluster::Args),
@@ -50,6 +57,7 @@ fn main() -> ExitCode {
     let done = match Cli::parse().command {
         Command::Cpu(args) => cpu::run(&args),
         Command::Side(side) => side::run(&side),
+        Command::Cores(args) => cores::run(&args),
         Command::Gpu(args) => gpu::run(&args),
         Command::Dry(args) => dry::run(&args),
         Command::Cluster(args) => cluster::run(&args),
@@ -61,6 +69,11 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn built_file(path: &Path) -> Result<PathBuf> {
+    let advice = "build it with `cargo build -p tina -p tina-bench`";
+    Ok(fs::canonicalize(path).map_err(|error| format!("{}: {error}; {advice}", path.display()))?)
 }
 
 /// Returns the peak resident memory of a process (`self` or a PID) in MiB, or 0 if the process has

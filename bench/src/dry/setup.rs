@@ -1,7 +1,7 @@
 //! Turns a config into the `tina up` command of its dry run.
 
 use std::{
-    env, fs,
+    env,
     os::unix::fs::symlink,
     path::{self, Path, PathBuf},
     process::Command,
@@ -20,7 +20,7 @@ use super::{
     Args,
     model::{EmptyModel, teacher_architecture},
 };
-use crate::{Result, gpu};
+use crate::{Result, built_file, gpu};
 
 /// These keys keep a dry run on this machine, and keep evaluations out of its steps.
 const OVERRIDES: [&str; 10] = [
@@ -183,11 +183,6 @@ impl<'a> Setup<'a> {
         }
         Ok(folder.to_owned())
     }
-}
-
-fn built_file(path: &Path) -> Result<PathBuf> {
-    let advice = "build it with `cargo build -p tina -p tina-bench`";
-    Ok(fs::canonicalize(path).map_err(|error| format!("{}: {error}; {advice}", path.display()))?)
 }
 
 fn overrides_for_invented_text(given: &RunConfig) -> Vec<String> {
