@@ -240,11 +240,16 @@ fn describe_run(config: &RunConfig) -> String {
         }
         (steps, None) => words::steps(steps),
     };
+    let prompts = config.algorithm.prompts_per_step.into();
+    let batch = if config.is_sft_only() {
+        words::count(prompts, "example")
+    } else {
+        let completions = config.algorithm.completions_per_prompt.into();
+        let completions = words::count(completions, "completion");
+        format!("{} x {completions}", words::count(prompts, "prompt"))
+    };
     format!(
-        "run {}: {length}, {} x {} each, {}",
-        config.run.name,
-        words::count(config.algorithm.prompts_per_step.into(), "prompt"),
-        words::count(config.algorithm.completions_per_prompt.into(), "completion"),
-        config.model.source,
+        "run {}: {length}, {batch} each, {}",
+        config.run.name, config.model.source
     )
 }

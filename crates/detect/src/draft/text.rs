@@ -171,7 +171,7 @@ impl Draft {
         let (steps, prompts) = (schedule.steps, schedule.prompts_per_step);
         let every = match schedule.eval_every {
             every if self.task == TaskName::Document => format!(
-                "[eval]\n# A text has no single correct continuation, so only the held-out loss is measured.\nproblems = 0\nevery = {every}\n\n"
+                "[eval]\n# A text has no single correct continuation, so only the held-out loss is measured.\nexamples = 0\nevery = {every}\n\n"
             ),
             0 => String::new(),
             every => format!(
