@@ -24,7 +24,10 @@ use crate::{Result, built_file};
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// These keys keep a run on this machine, and keep evaluations out of its steps.
-const OVERRIDES: [&str; 6] = [
+const OVERRIDES: [&str; 8] = [
+    "run.name=cores",
+    // The key would take precedence over the variable that sets each run's threads.
+    "run.threads={unset=true}",
     "run.trackers=[]",
     "run.store={unset=true}",
     "cluster.listen=127.0.0.1:0",

@@ -219,7 +219,10 @@ impl<'a> LayerLora<'a> {
     ) -> Result<()> {
         let mut factors = Vec::with_capacity(modules.len());
         for (module, out) in LoraModule::ALL.into_iter().zip(lora_hidden) {
-            let Some(pair) = self.pair(module).filter(|_| modules.contains(&module)) else {
+            if !modules.contains(&module) {
+                continue;
+            }
+            let Some(pair) = self.pair(module) else {
                 continue;
             };
             let a = &pair.packed()?.a;
