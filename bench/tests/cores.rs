@@ -34,7 +34,7 @@ fn a_run_is_modelled_on_any_cores_and_measured_on_those_that_exist() {
         return;
     }
     let worker = "--set=rollout.workers=[{device='cpu'}]";
-    let (folder, output) = model_cores(&[worker, "--cores=1,500", "--steps=8"]);
+    let (folder, output) = model_cores(&[worker, "--cores=1,500", "--steps=24"]);
     assert!(output.status.success(), "{output:?}");
     let report = fs::read_to_string(folder.path().join("report.json")).unwrap();
     let report: Value = serde_json::from_str(&report).unwrap();
