@@ -14,7 +14,7 @@ fn model_cores(arguments: &[&str]) -> (TempDir, Output) {
     let folder = tempfile::tempdir().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/tiny");
     let mut write_run = Command::new("python3");
-    write_run.arg(script).arg(folder.path()).arg("512");
+    write_run.arg(script).arg(folder.path()).arg("96");
     assert!(write_run.status().unwrap().success());
 
     let output = Command::new(env!("CARGO_BIN_EXE_tina-bench"))
