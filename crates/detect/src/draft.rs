@@ -1,6 +1,8 @@
 //! Chooses the settings of a config. `inspection` reads the whole dataset, and `text` renders the
 //! result. `distillation` adapts them to a teacher, and `inheritance` takes those of the teacher's run.
+//! `copies` checks that the reward doesn't accept a copy of the prompt.
 
+mod copies;
 mod distillation;
 mod inheritance;
 mod inspection;
@@ -282,6 +284,7 @@ impl Draft {
             columns: found.columns,
             target: data.target,
         };
+        draft.guard_against_copies(&read.examples);
         draft.distill(request, &found.table, to)?;
         Ok(draft)
     }

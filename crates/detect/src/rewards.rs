@@ -34,7 +34,7 @@ pub struct RewardFile {
 pub(crate) struct Rewards {
     pub(crate) toml: String,
     pub(crate) file: Option<RewardFile>,
-    /// What the reward functions get, where that isn't obvious.
+    /// Why these rewards were chosen, and what their functions get, where that isn't obvious.
     pub(crate) notes: Vec<String>,
 }
 
@@ -45,6 +45,13 @@ impl Rewards {
             file: None,
             notes: Vec::new(),
         }
+    }
+
+    /// The task `answer` has no exact match of its own, so this names that of `text`.
+    pub(crate) fn exact_match() -> Self {
+        let toml = "[[reward]]\n# 1 if the text equals the reference answer, else 0. The kind \"accuracy\" would also accept \
+                    a copy of the question.\nkind = \"metric\"\nmetric = \"exact_match\"\ntask = \"text\"\n";
+        Self::from_toml(toml.to_owned())
     }
 
     /// Leaves the rewards only for measuring.
