@@ -86,13 +86,7 @@ impl Gpu {
         if let Some(gpu) = known.and_then(|(_, gpu)| gpu.upgrade()) {
             return Ok(gpu);
         }
-        Self::check(ordinal).map_err(|reason| {
-            ModelError::Unsupported(format!(
-                "device `cuda:{ordinal}`: {reason}. To try PyTorch instead, add `--set model.backend=torch`, \
-                 or in a command without a config use `--device torch:cuda:{ordinal}`. \
-                 To run without a GPU, use `--device cpu`"
-            ))
-        })?;
+        Self::check(ordinal).map_err(|reason| reason.into_model_error(ordinal))?;
         let context = context::create(ordinal)?;
         // SAFETY: there is only one stream, so no events are needed to order its work.
         unsafe { context.disable_event_tracking() };

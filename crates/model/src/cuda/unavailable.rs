@@ -76,6 +76,17 @@ pub enum GpuUnavailable {
     CublasltOlderThanGpu { library: usize, needed_minor: usize },
 }
 
+impl GpuUnavailable {
+    /// Adds the alternatives to `cuda:{ordinal}`. They only use `--device`, because a command such as
+    /// `tina control scale` has no `--set`. A config's devices are checked earlier, with their own advice.
+    pub(super) fn into_model_error(self, ordinal: usize) -> ModelError {
+        ModelError::Unsupported(format!(
+            "device `cuda:{ordinal}`: {self}. To try PyTorch instead, use `--device torch:cuda:{ordinal}`. \
+             To run without a GPU, use `--device cpu`"
+        ))
+    }
+}
+
 /// Says how to get a current driver. On WSL2, a Linux driver would break the one of Windows.
 fn driver_remedy() -> &'static str {
     if *IS_WSL {
@@ -105,5 +116,18 @@ fn mention_selection(selection: Option<&str>) -> String {
     match selection {
         Some(visible) => format!("; CUDA_VISIBLE_DEVICES is \"{visible}\""),
         None => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alternatives_to_a_gpu_need_no_config() {
+        let message = GpuUnavailable::NoDriver.into_model_error(7).to_string();
+        assert!(message.contains("`--device torch:cuda:7`"), "{message}");
+        assert!(message.contains("`--device cpu`"), "{message}");
+        assert!(!message.contains("--set"), "{message}");
     }
 }
