@@ -73,32 +73,24 @@ impl Comparison {
         }
         self.error / self.tolerance
     }
-}
 
-impl fmt::Display for Comparison {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Says what was compared. For a part that rounding can't affect, this is the whole message.
+    fn write_finding(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = self.error;
         match &self.part {
-            Part::Adapter if self.has_passed() => return write!(f, "LoRA changes the logits"),
-            Part::Adapter => {
-                return write!(
-                    f,
-                    "LoRA is broken, because a strong adapter leaves the logits unchanged or not finite"
-                );
-            }
-            Part::RepeatedForward { tokens } => {
-                let count = self.error;
-                return write!(
-                    f,
-                    "repeating a forward pass on {tokens} tokens changes {count} logits"
-                );
-            }
-            Part::RepeatedBackward { tokens } => {
-                let count = self.error;
-                return write!(
-                    f,
-                    "repeating a backward pass on {tokens} tokens changes {count} entries of the gradient"
-                );
-            }
+            Part::Adapter if self.has_passed() => write!(f, "LoRA changes the logits"),
+            Part::Adapter => write!(
+                f,
+                "LoRA is broken, because a strong adapter leaves the logits unchanged or not finite"
+            ),
+            Part::RepeatedForward { tokens } => write!(
+                f,
+                "repeating a forward pass on {tokens} tokens changes {count} logits"
+            ),
+            Part::RepeatedBackward { tokens } => write!(
+                f,
+                "repeating a backward pass on {tokens} tokens changes {count} entries of the gradient"
+            ),
             Part::Prefill { tokens } => write!(
                 f,
                 "prefill of {tokens} tokens differs from scoring the same text"
@@ -138,8 +130,11 @@ impl fmt::Display for Comparison {
                 "the backward pass of distillation on {tokens} tokens gives {module} a gradient that differs \
                  from that of ordinary log-probs"
             ),
-        }?;
+        }
+    }
 
+    /// Continues the finding with the size of the difference.
+    fn write_difference(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (error, tolerance) = (self.error, self.tolerance);
         if error < 1000.0 {
             write!(f, " by {error:.3}")?;
@@ -147,6 +142,16 @@ impl fmt::Display for Comparison {
             write!(f, " by {error:.0e}")?;
         }
         write!(f, ", where rounding explains up to {tolerance:.3}")
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_finding(f)?;
+        match self.part {
+            Part::Adapter | Part::RepeatedForward { .. } | Part::RepeatedBackward { .. } => Ok(()),
+            _ => self.write_difference(f),
+        }
     }
 }
 
@@ -165,5 +170,31 @@ const NOISE_MULTIPLE: f32 = 4.0;
 impl Tolerance {
     pub(super) fn for_noise(self, noise: f32) -> f32 {
         (self.min + NOISE_MULTIPLE * noise).min(self.max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_difference_that_rounding_can_cause_is_shown_with_its_tolerance() {
+        let text = |part, error| {
+            let comparison = Comparison {
+                part,
+                error,
+                tolerance: 0.5,
+            };
+            comparison.to_string()
+        };
+        assert_eq!(text(Part::Adapter, 0.0), "LoRA changes the logits");
+        assert_eq!(
+            text(Part::RepeatedForward { tokens: 8 }, 3.0),
+            "repeating a forward pass on 8 tokens changes 3 logits"
+        );
+        assert_eq!(
+            text(Part::Sampling { rows: 4 }, 2.0),
+            "token sampling for 4 sequences differs from the CPU's by 2.000, where rounding explains up to 0.500"
+        );
     }
 }
