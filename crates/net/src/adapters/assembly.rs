@@ -37,6 +37,13 @@ impl Assembly {
         })
     }
 
+    /// Collects the bytes in the memory of `buffer`. It must be called before the first chunk.
+    pub(super) fn use_buffer(&mut self, mut buffer: Vec<u8>) {
+        debug_assert!(self.bytes.is_empty(), "received bytes would be lost");
+        buffer.clear();
+        self.bytes = buffer;
+    }
+
     pub(super) fn skip_digest_check(&mut self) {
         self.hash = None;
     }
@@ -71,7 +78,7 @@ impl Assembly {
 
         let needed = self.bytes.len() + chunk.data.len();
         if needed > self.bytes.capacity() {
-            let capacity = needed.saturating_mul(GROWTH).min(total as usize);
+            let capacity = capacity_for(needed, total as usize);
             self.bytes.reserve_exact(capacity - self.bytes.len());
         }
         self.bytes.extend_from_slice(&chunk.data);
@@ -124,5 +131,38 @@ impl Assembly {
             });
         }
         Ok(self.bytes)
+    }
+}
+
+/// Returns the smallest of `total`, `total / GROWTH` and so on that has room for `needed` bytes.
+/// Counting down from the total keeps the last copy small.
+fn capacity_for(needed: usize, total: usize) -> usize {
+    let mut capacity = total;
+    while capacity / GROWTH >= needed.max(1) {
+        capacity /= GROWTH;
+    }
+    capacity
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::adapters::CHUNK_BYTES;
+
+    #[test]
+    fn the_buffer_follows_the_received_bytes_and_copies_few_of_them() {
+        for total in [1, CHUNK_BYTES + 1, 20_000_000, 148_000_000, 4_000_000_000] {
+            let (mut capacity, mut copied) = (0, 0);
+            for held in (0..total).step_by(CHUNK_BYTES) {
+                let needed = total.min(held + CHUNK_BYTES);
+                if needed > capacity {
+                    capacity = capacity_for(needed, total);
+                    copied += held;
+                    assert!((needed..needed * GROWTH).contains(&capacity));
+                }
+            }
+            assert_eq!(capacity, total);
+            assert!(copied <= total / (GROWTH - 1), "{copied} of {total}");
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::VecDeque,
+    mem,
     sync::{Mutex, PoisonError},
 };
 
@@ -24,6 +25,9 @@ pub(super) struct Inbox {
     limit: u64,
     streams: Semaphore,
     partial: Mutex<VecDeque<Assembly>>,
+    /// The memory of an evicted adapter, for the next upload. Faulting in new pages would take as
+    /// long as the transfer, while the workers wait for it.
+    spare: Mutex<Vec<u8>>,
 }
 
 /// The result of a Publish stream.
@@ -77,7 +81,17 @@ impl Inbox {
             limit,
             streams: Semaphore::new(MAX_UPLOADS),
             partial: Mutex::default(),
+            spare: Mutex::default(),
         }
+    }
+
+    /// Keeps the memory of `bytes` for the next upload.
+    pub(super) fn recycle(&self, bytes: Vec<u8>) {
+        *self.spare() = bytes;
+    }
+
+    fn spare(&self) -> std::sync::MutexGuard<'_, Vec<u8>> {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn partial(&self) -> std::sync::MutexGuard<'_, VecDeque<Assembly>> {
@@ -138,6 +152,9 @@ impl Inbox {
             };
             if is_local {
                 assembly.skip_digest_check();
+            }
+            if assembly.held() == 0 {
+                assembly.use_buffer(mem::take(&mut self.spare()));
             }
             if let Err(error) = assembly.push(chunk) {
                 receiving.assembly = None;

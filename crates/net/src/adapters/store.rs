@@ -75,8 +75,12 @@ impl AdapterStore {
         let is_free = |(version, _): &(PolicyVersion, _)| version.digest != *pinned;
         let surplus = adapters.iter().filter(|held| is_free(held)).count();
         for _ in MAX_UNPINNED..surplus {
-            if let Some(oldest) = adapters.iter().position(is_free) {
-                adapters.remove(oldest);
+            // An adapter that is still being fetched or saved keeps its memory.
+            if let Some(oldest) = adapters.iter().position(is_free)
+                && let Some((_, bytes)) = adapters.remove(oldest)
+                && let Some(bytes) = Arc::into_inner(bytes)
+            {
+                self.inbox.recycle(bytes);
             }
         }
     }
@@ -152,6 +156,7 @@ impl Adapters for AdapterStore {
 
 #[cfg(test)]
 mod tests {
+    use tina_base::digest::sha256;
     use tonic::transport::server::TcpConnectInfo;
 
     use super::*;
@@ -175,6 +180,24 @@ mod tests {
         assert!(!is_local("127.0.0.1:9", false));
         assert!(!is_local("192.0.2.1:9", true));
         assert!(!is_local("unknown", true));
+    }
+
+    #[tokio::test]
+    async fn an_upload_reuses_the_memory_of_an_evicted_adapter() {
+        let store = AdapterStore::new(1 << 20);
+        let version = |bytes: &[u8]| PolicyVersion::new(1, sha256(bytes));
+        for byte in 0..=MAX_UNPINNED as u8 {
+            let bytes = vec![byte; 1000];
+            store.put(version(&bytes), bytes.into());
+        }
+
+        let bytes = Arc::new(vec![9; 10]);
+        let upload = chunks(version(&bytes), Arc::clone(&bytes), 0).unwrap();
+        store.receive(Box::pin(upload)).await.unwrap();
+
+        let stored = store.get(&version(&bytes).digest).unwrap();
+        assert_eq!(stored, bytes);
+        assert_eq!(stored.capacity(), 1000);
     }
 
     #[test]
