@@ -19,17 +19,17 @@ use super::{
 /// Calls `f(first row, number of rows)` for all rows, in parallel.
 #[track_caller]
 fn each_rows(rows: usize, width: usize, f: impl Fn(usize, usize) + Sync) {
-    let chunk = rows_per_task(rows, width);
-    thread_pool::for_each(rows.div_ceil(chunk), |i| {
-        let first = i * chunk;
-        f(first, chunk.min(rows - first));
-    });
+    each_chunk(rows, rows_per_task(rows, width), f);
 }
 
 /// Calls `f(first element, number of elements)` for `len` elements, in parallel.
 #[track_caller]
 fn each_elements(len: usize, f: impl Fn(usize, usize) + Sync) {
-    let chunk = values_per_task(len);
+    each_chunk(len, values_per_task(len), f);
+}
+
+#[track_caller]
+fn each_chunk(len: usize, chunk: usize, f: impl Fn(usize, usize) + Sync) {
     thread_pool::for_each(len.div_ceil(chunk), |i| {
         let first = i * chunk;
         f(first, chunk.min(len - first));
