@@ -284,7 +284,7 @@ impl Draft {
             columns: found.columns,
             target: data.target,
         };
-        draft.guard_against_copies(&read.examples);
+        draft.guard_against_copies(&read.examples, request);
         draft.distill(request, &found.table, to)?;
         Ok(draft)
     }

@@ -3,10 +3,10 @@
 
 use tina_data::{Example, looks::mostly};
 use tina_reply::ParsedReply;
-use tina_reward::{Verifier, task::TaskName};
+use tina_reward::Verifier;
 
 use super::Draft;
-use crate::{TargetKind, rewards::Rewards};
+use crate::{Request, TargetKind, rewards::Rewards};
 
 /// The largest number of examples whose prompts are verified.
 const VERIFIED_EXAMPLES: usize = 100;
@@ -15,27 +15,27 @@ const PROBLEM: &str =
 
 impl Draft {
     /// Replaces a reward that accepts copies of the prompts with exact match, or else warns about it.
-    pub(super) fn guard_against_copies(&mut self, examples: &[Example]) {
+    pub(super) fn guard_against_copies(&mut self, examples: &[Example], request: &Request) {
         let kind = &self.target.kind;
         let uses_verifier =
-            !self.task.has_own_metrics() && !kind.is_for_checker() && *kind != TargetKind::Calls;
+            !kind.task().has_own_metrics() && !kind.is_for_checker() && *kind != TargetKind::Calls;
         if !uses_verifier || !accepts_most_copies(examples) {
             return;
         }
 
         // Exact match only suits a model that SFT teaches to write the bare reference answer. With RL
-        // alone, it would hardly ever be rewarded.
+        // alone, it would hardly ever be rewarded. A task that the user has named keeps its reward.
         let is_literal = matches!(
             kind,
             TargetKind::Words | TargetKind::Extract | TargetKind::Label(_)
         );
-        let note = if is_literal && self.sft.is_some() {
+        let note = if is_literal && self.sft.is_some() && request.task.is_none() {
             self.rewards = Rewards::exact_match();
             format!("reward: exact match, because {PROBLEM}")
         } else {
             format!(
-                "warning: {PROBLEM}, so accuracy may not measure the task; --task rewrite compares \
-                 the exact text, and --reward FILE uses your own function"
+                "warning: {PROBLEM}, so accuracy may not measure the task; to check the notation \
+                 too, give your own function with --reward FILE"
             )
         };
         self.rewards.notes.push(note);
@@ -48,14 +48,16 @@ fn accepts_most_copies(examples: &[Example]) -> bool {
     !sample.is_empty() && mostly(&sample, |example| accepts_copy(example))
 }
 
-/// Whether the verifier accepts the example's prompt, although that differs from the reference answer.
+/// Whether the verifier accepts the example's prompt, although that doesn't contain the reference
+/// answer. If it does, the task is to find or choose the answer, and the notation doesn't matter.
 fn accepts_copy(example: &Example) -> bool {
+    if example.prompt.contains(example.answer.text()) {
+        return false;
+    }
+
     let copy = ParsedReply::without_template(&example.prompt, &example.prompt);
-    let accepts = |verifier: Verifier| {
-        let outcome = verifier.verify(&example.answer, &copy).outcome;
-        outcome.is_correct() == Some(true)
-    };
-    accepts(Verifier::General) && !accepts(Verifier::Task(TaskName::Text))
+    let outcome = Verifier::General.verify(&example.answer, &copy).outcome;
+    outcome.is_correct() == Some(true)
 }
 
 #[cfg(test)]
@@ -80,6 +82,10 @@ mod tests {
             ("ada lovelace", "Ada Lovelace", true),
             ("forty-two", "42", true),
             ("42", "42", false),
+            ("Order 12 from Ada. Total: $45.20", "45.20", false),
+            ("Please send a desk to Leeds.", "Leeds", false),
+            ("Is 7 prime? Answer yes or no.", "yes", false),
+            ("Capital of Italy?\nA. Paris\nB. Rome", "B", false),
             ("12 + 7", "19", false),
             ("What is 12 + 7?", "19", false),
             ("Expand $(x+11)^2$.", "x^2+22x+121", false),
