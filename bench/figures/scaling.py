@@ -87,6 +87,16 @@ def wait_for(experiment: Experiment, name: str, is_wanted: Callable[[dict[str, A
     raise subprocess.CalledProcessError(1, command)
 
 
+def wait_for_step(experiment: Experiment, name: str, step: int) -> None:
+    """Reads the coordinator's log, because repeated `tina status` processes would slow the workers down."""
+    log = experiment.folder / "runs" / name / "logs/coordinator.log"
+    deadline = time.monotonic() + STARTUP_SECONDS
+    while f" step {step}: " not in log.read_text("utf-8"):
+        if time.monotonic() > deadline:
+            raise subprocess.CalledProcessError(1, f"waiting for step {step} in {log}")
+        time.sleep(POLL_SECONDS)
+
+
 def run(experiment: Experiment, name: str, cluster: Cluster) -> dict[str, Any]:
     """Trains the quickstart on a cluster, unless it has been, and returns the run's report."""
     if (experiment.folder / "runs" / name).exists() and experiment.report(name)["state"] == "finished":
@@ -109,7 +119,8 @@ def run(experiment: Experiment, name: str, cluster: Cluster) -> dict[str, Any]:
                 threading.Thread(target=throttle, args=(worker, speed), daemon=True).start()
         start(stack, experiment, ["learner", *place], None)
         if cluster.freezes:
-            wait_for(experiment, name, lambda now: now["step"] >= FREEZE_STEP - 1 and now["workers"][-1]["slots_used"])
+            wait_for_step(experiment, name, FREEZE_STEP - 1)
+            wait_for(experiment, name, lambda status: status["workers"][-1]["slots_used"])
             workers[-1].send_signal(signal.SIGSTOP)
         if coordinator.wait():
             raise subprocess.CalledProcessError(coordinator.returncode, coordinator.args)

@@ -99,6 +99,6 @@ def measure_sft(experiment: Experiment) -> Table:
     faster = race(experiment, "intents-faster", config, FILTERED_INTENTS, GROUP_BY_LENGTH)
     rows = [
         row("SFT on CLINC150, 135M, 30 steps of 16, one seed", *same),
-        row("the same, with a faster option in each program", *faster),
+        row("the same, with a speed option in each program", *faster),
     ]
     return Table(HEAD, rows, [arithmetic_note(experiment)])
