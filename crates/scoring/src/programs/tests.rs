@@ -257,8 +257,15 @@ async fn a_cancelled_request_that_ends_soon_keeps_its_process_and_a_queued_one_i
     if !python_or_skip() {
         return;
     }
-    // The reward is the number of requests that the process has received.
-    let program = script("reward = count = globals().get('count', 0) + 1");
+    // The reward is the number of requests that the process has received. If a completion names a
+    // file, the process waits for it.
+    let program = script(
+        "reward = count = globals().get('count', 0) + 1\n    \
+         while text and not os.path.exists(text): time.sleep(0.001)",
+    );
+    let folder = tempfile::tempdir().unwrap();
+    let release = folder.path().join("release");
+    let held = ask(release.to_str().unwrap());
     let (begun, mut has_begun) = tokio::sync::mpsc::unbounded_channel();
     assert_eq!(
         ask_for(&program, ask("")).await,
@@ -267,15 +274,16 @@ async fn a_cancelled_request_that_ends_soon_keeps_its_process_and_a_queued_one_i
 
     let running = program.request(Box::new(move |_| {
         begun.send(()).unwrap();
-        ask("")
+        held.clone()
     }));
-    // This test's runtime has one thread, so the slot can't go on before the requests are dropped.
     tokio::select! {
         biased;
         _ = has_begun.recv() => {}
         _ = running => panic!("the request wasn't cancelled"),
         _ = ask_for(&program, ask("")) => panic!("the requests were reordered"),
     }
+
+    File::create(release).unwrap();
     assert_eq!(
         ask_for(&program, ask("")).await,
         Ok(RewardScore::Scored(3.0))
