@@ -30,6 +30,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # The version is pinned, so that a new Rust release with new lints doesn't fail unrelated changes.
       - name: Install the Rust version that Cargo.toml names
         run: |
@@ -50,7 +53,7 @@ jobs:
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-nextest@0.9.143
+          tool: cargo-nextest@0.9.155
       # Without cargo-deny, `.ci/run` would skip the checks of licences and advisories.
       - run: .ci/gate/deny --install
         if: matrix.part == 'lints'

@@ -57,10 +57,10 @@ jobs:
         run: apt-get update && apt-get install -y --no-install-recommends bubblewrap iproute2 python3-dev python3-venv
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-nextest@0.9.143
+          tool: cargo-nextest@0.9.155
       - uses: actions/setup-node@v6
         with:
-          node-version: 24
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -3,32 +3,29 @@
 // itself can't do that.
 
 import { ESLint } from 'eslint';
-import ts from 'typescript';
+import { API, formatDiagnostics, ModuleKind, ModuleResolutionKind, ScriptTarget } from 'typescript/sync';
 
 const eslint = new ESLint({ overrideConfigFile: '.ci/gate/javascript/eslint.config.js' });
 const files = process.argv.slice(2);
-const program = ts.createProgram(files, {
+
+using api = new API({ cwd: process.cwd() });
+const program = api.createProgram(files, {
   allowJs: true,
   checkJs: true,
   noEmit: true,
   skipLibCheck: true,
   strict: true,
-  target: ts.ScriptTarget.ESNext,
-  module: ts.ModuleKind.ESNext,
-  moduleResolution: ts.ModuleResolutionKind.Bundler,
+  target: ScriptTarget.ESNext,
+  module: ModuleKind.ESNext,
+  moduleResolution: ModuleResolutionKind.Bundler,
   typeRoots: ['.ci/gate/javascript/node_modules/@types'],
   types: ['node'],
 });
-const problems = [];
+
+const problems = [...program.getProgramDiagnostics(), ...program.getGlobalDiagnostics()];
 for (const file of files) {
   if (await eslint.isPathIgnored(file)) continue;
-  problems.push(...ts.getPreEmitDiagnostics(program, program.getSourceFile(file)));
+  problems.push(...program.getSyntacticDiagnostics(file), ...program.getSemanticDiagnostics(file));
 }
-process.stderr.write(
-  ts.formatDiagnostics(problems, {
-    getCanonicalFileName: (name) => name,
-    getCurrentDirectory: ts.sys.getCurrentDirectory,
-    getNewLine: () => '\n',
-  }),
-);
+process.stderr.write(formatDiagnostics(problems, program));
 process.exitCode = problems.length ? 1 : 0;
