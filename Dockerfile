@@ -17,7 +17,7 @@
 #
 # All run without root, and on a read-only file system (`--read-only`): everything is written to the volume.
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /tina
 COPY . .
 RUN cargo build --release --locked --package tina

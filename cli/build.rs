@@ -5,6 +5,9 @@ mod source_digest;
 
 use std::{io, path::Path, process::Command};
 
+// This gives procedural macros the binary's features of `memchr`, so that they share the regex crates' builds.
+use memchr as _;
+
 fn main() -> io::Result<()> {
     // `tina-bench` shares this script for the digest, and shouldn't be rebuilt after every commit.
     if env!("CARGO_PKG_NAME") == "tina" {

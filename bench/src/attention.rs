@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use tina_model::kernels::{

@@ -1,7 +1,7 @@
 //! Corrupts valid inputs by changing bits, bytes and lengths, and by deleting, repeating or
 //! splicing ranges. Each mutation is determined by its number, so failures are reproducible.
 
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 /// Boundary values for binary length and count fields.

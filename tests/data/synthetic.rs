@@ -87,7 +87,7 @@ fn a_tool_list_becomes_validated_examples_and_no_request_is_paid_twice() {
     let credit = Arc::new(AtomicUsize::new(12));
     let left = credit.clone();
     let server = Judge::start(move |question| {
-        match left.fetch_update(Relaxed, Relaxed, |n| n.checked_sub(1)) {
+        match left.try_update(Relaxed, Relaxed, |n| n.checked_sub(1)) {
             Ok(_) => writer(question, &numbers),
             Err(_) => (402, "Pay first.".to_owned()),
         }
@@ -230,7 +230,7 @@ fn a_server_that_answered_nonsense_is_asked_again_once_it_is_mended() {
         let good = Arc::new(AtomicUsize::new(good_replies));
         let left = good.clone();
         let server = Judge::start(move |question| {
-            match left.fetch_update(Relaxed, Relaxed, |n| n.checked_sub(1)) {
+            match left.try_update(Relaxed, Relaxed, |n| n.checked_sub(1)) {
                 Ok(_) => writer(question, &numbers),
                 Err(_) => (200, "Once upon a time {".to_owned()),
             }

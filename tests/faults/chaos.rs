@@ -13,7 +13,7 @@ use crate::fixtures::{
     Bench, PATIENCE, Role, STEPS, Up,
     wire::{Direction, Wire},
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// The process to kill.

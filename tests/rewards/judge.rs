@@ -90,7 +90,7 @@ fn a_resumed_run_does_not_ask_again() {
         // The judge answers a fixed number of requests, and then hangs until the first run is
         // killed.
         while left
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
             })
             .is_err()

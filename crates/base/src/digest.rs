@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 pub const DIGEST_BYTES: usize = 32;
 

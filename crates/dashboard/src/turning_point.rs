@@ -87,7 +87,7 @@ pub(crate) fn find(curve: &[(u64, f64)], shape: Extremum) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use rand_chacha::ChaCha8Rng;
 
     use super::*;

@@ -8,7 +8,7 @@ use parquet::{
     file::writer::SerializedFileWriter,
     schema::parser::parse_message_type,
 };
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use tina_config::{BadRows, Repair};
@@ -105,7 +105,7 @@ fn random_cell(rng: &mut ChaCha8Rng, pieces: &[&str]) -> String {
 fn random_table(rng: &mut ChaCha8Rng) -> Table {
     // Dialects are guessed from how often a mark occurs, so each table has a few marks many times.
     let count = rng.random_range(2..12);
-    let mut pieces: Vec<&str> = PIECES.choose_multiple(rng, count).copied().collect();
+    let mut pieces: Vec<&str> = PIECES.sample(rng, count).copied().collect();
     pieces.push("a");
     let rows = rng.random_range(1..30);
     (0..rows)

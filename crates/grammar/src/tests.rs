@@ -92,9 +92,15 @@ fn random_completions_satisfy_their_grammar() {
         let value: Value = serde_json::from_str(text).unwrap();
         let object = value.as_object().unwrap();
         let names: Vec<&String> = object.keys().collect();
+        // JSON allows the integer `-0`, which serde_json reads as a float.
+        let age = if value["age"].to_string() == "-0.0" {
+            0
+        } else {
+            value["age"].as_i64().unwrap()
+        };
         names == ["name", "age", "tags"]
             && value["name"].as_str().unwrap().chars().count() <= 8
-            && (0..=150).contains(&value["age"].as_i64().unwrap())
+            && (0..=150).contains(&age)
             && value["tags"]
                 .as_array()
                 .unwrap()

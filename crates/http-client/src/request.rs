@@ -103,7 +103,7 @@ pub fn agent() -> Agent {
 /// Like [`agent`], with a custom read timeout.
 pub(crate) fn agent_with(read_timeout: Duration) -> Agent {
     let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .root_certs(RootCerts::PlatformVerifier)
         .build();
     let config = Agent::config_builder()

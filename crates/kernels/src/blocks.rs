@@ -126,8 +126,9 @@ impl Blocks {
 dispatch!(
     /// Dequantizes whole blocks.
     fn dequantise(scales: &[[f16; 2]], levels: &[i8], out: &mut [f32]) {
-        let blocks = levels.chunks_exact(BLOCK).zip(out.chunks_exact_mut(BLOCK));
-        for ((levels, out), scale) in blocks.zip(scales) {
+        let (levels, _) = levels.as_chunks::<BLOCK>();
+        let (out, _) = out.as_chunks_mut::<BLOCK>();
+        for ((levels, out), scale) in levels.iter().zip(out).zip(scales) {
             let [d, m] = scale.map(f16::to_f32);
             for (out, level) in out.iter_mut().zip(levels) {
                 *out = d.mul_add(f32::from(*level), m);

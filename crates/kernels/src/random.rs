@@ -1,6 +1,6 @@
 //! Loops that sample many random numbers. The seed determines the result on every machine.
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 /// Samples `count` values uniformly from `around ± spread`.

@@ -340,7 +340,7 @@ fn blocks(columns: usize, inner: usize, bits: Bits) -> Blocks {
     let count = columns * inner / BLOCK;
     let half = |v: f32| half::f16::from_f32(v);
     let scales = values(2 * count, 31);
-    let scales = scales.chunks_exact(2).map(|s| match bits {
+    let scales = scales.as_chunks::<2>().0.iter().map(|s| match bits {
         Bits::Four => [half(s[0]), half(s[1])],
         Bits::Eight => [half(s[0] / 16.0), half::f16::ZERO],
     });

@@ -50,7 +50,7 @@ impl Tokenizer {
         let vocabulary = self.inner.get_vocab(true).into_iter();
         let mut by_id: Vec<(u32, String)> = vocabulary.map(|(text, id)| (id, text)).collect();
         by_id.sort_unstable();
-        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+        let mut hash = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
         for (id, text) in by_id {
             hash.update(&id.to_le_bytes());
             hash.update(text.as_bytes());

@@ -14,7 +14,7 @@ use std::{
 };
 
 use candle_core::{DType, Tensor};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use safetensors::{Dtype, SafeTensors, tensor::TensorView};
 
@@ -356,7 +356,7 @@ fn by_layer(
     layer_count: usize,
 ) -> Result<Vec<LayerPairs>> {
     let mut layers = vec![LayerPairs::default(); layer_count];
-    for (target, a_and_b) in targets.iter().zip(matrices.chunks_exact(2)) {
+    for (target, a_and_b) in targets.iter().zip(matrices.as_chunks::<2>().0) {
         let mut first = 0;
         for part in &target.parts {
             let b = a_and_b[1].narrow(0, first, part.rows)?;

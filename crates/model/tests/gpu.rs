@@ -179,7 +179,7 @@ fn sample(
                 .attach(2, &second.take().unwrap().finish().unwrap())
                 .unwrap();
         }
-        for (slot, row) in order.into_iter().zip(logits.chunks_exact(VOCAB)) {
+        for (slot, row) in order.into_iter().zip(logits.as_chunks::<VOCAB>().0) {
             next[slot] = given.map_or_else(|| likeliest(row), |given| given[chosen.len()]);
             chosen.push(next[slot]);
         }
@@ -204,10 +204,14 @@ fn compare_decoders(config: &ModelConfig, [cpu, gpu]: [Decoder; 2]) {
         let (found, _) = sample(&gpu, adapter, Some(&chosen));
         assert!(difference(expected, &found) < CLOSE);
         // Greedy tokens agree, except where rounding decides a near tie.
-        let (expected, found) = (expected.chunks_exact(VOCAB), found.chunks_exact(VOCAB));
+        let (expected, found) = (
+            expected.as_chunks::<VOCAB>().0,
+            found.as_chunks::<VOCAB>().0,
+        );
         let same = expected
+            .iter()
             .zip(found)
-            .filter(|(a, b)| likeliest(a) == likeliest(b))
+            .filter(|&(a, b)| likeliest(a) == likeliest(b))
             .count();
         assert!(same >= 15, "{same} of 16");
     }

@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use candle_core::{DType, Device, Tensor};
-use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tina_http_client::hub::DatasetFile;
 use tina_model::{ChatMessage, ModelConfig, ModelError, ModelSource, open, open_text};

@@ -3,7 +3,7 @@
 
 use std::{path::Path, time::Duration};
 
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use tina_base::Version;
 use tina_results::{

@@ -3,7 +3,7 @@
 //! The numbers depend only on the run's seed, the key that identifies the prompt, the completion's
 //! index and the policy version. Every worker therefore samples the same completion.
 
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_base::digest::{Digest, Sha256};
 

@@ -185,7 +185,7 @@ pub(crate) fn append(path: &Path, line: &str) -> io::Result<()> {
         .read(true)
         .append(true)
         .open(path)?;
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if file.seek(SeekFrom::End(-1)).is_ok() {
         file.read_exact(&mut last)?;
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io};
 
-use ring::{hmac, rand::SystemRandom};
+use aws_lc_rs::{hmac, rand::SystemRandom};
 use serde_json::{Value, json};
 use subtle::ConstantTimeEq as _;
 use tina_base::digest::hex;

@@ -15,7 +15,7 @@ use futures::{
     future::BoxFuture,
     stream::{self},
 };
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_base::{Role, threads::SimulatedHost};
 use tina_config::RunConfig;

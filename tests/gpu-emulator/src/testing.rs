@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::driver::{LOG, MARK, TO_HOST, card::CARD};
@@ -22,14 +22,7 @@ pub const MACHINE_CODE_PREFIX: &str = "\x7fELF stand-in\n";
 /// memory.
 pub fn library_path() -> io::Result<PathBuf> {
     let program = std::env::current_exe()?;
-    let mut folders = program
-        .ancestors()
-        .skip(1)
-        .flat_map(|folder| [folder.join("deps"), folder.into()]);
-    let library = folders.find_map(|folder: PathBuf| {
-        let library = folder.join("libtina_gpu_emulator.so");
-        library.exists().then_some(library)
-    });
+    let library = program.ancestors().skip(1).find_map(newest_library_in);
     let missing = || {
         io::Error::new(
             io::ErrorKind::NotFound,
@@ -48,6 +41,22 @@ pub fn library_path() -> io::Result<PathBuf> {
         }
     }
     Ok(folder)
+}
+
+/// Finds the emulator in a profile's folder, such as `target/debug`. Cargo copies it there only if it
+/// is built by name. As a dependency, it stays in a subfolder for each set of build settings.
+fn newest_library_in(folder: &Path) -> Option<PathBuf> {
+    let mut folders = vec![folder.to_owned()];
+    if let Ok(builds) = folder.join("build/tina-gpu-emulator").read_dir() {
+        folders.extend(builds.flatten().map(|build| build.path().join("out")));
+    }
+
+    let libraries = folders.iter().filter_map(|folder| {
+        let library = folder.join("libtina_gpu_emulator.so");
+        let modified = library.metadata().ok()?.modified().ok()?;
+        Some((modified, library))
+    });
+    libraries.max().map(|(_, library)| library)
 }
 
 /// Whether this process runs on the emulated GPU.

@@ -1,6 +1,6 @@
 //! Property tests that draw templates, placements of the think tags and points of truncation.
 
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use tina_base::RoundId;

@@ -21,7 +21,7 @@ use std::{
     sync::Arc,
 };
 
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use tina_base::digest::{Sha256, hex};
 use tina_config::{BadRows, RunConfig, Shares};

@@ -32,7 +32,7 @@ use crate::{
 
 /// Candidate column separators, in order of preference. Excel writes semicolons in locales with a
 /// decimal comma.
-pub(crate) const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+pub(crate) const SEPARATORS: [u8; 4] = *b",;\t|";
 
 /// Number of leading rows that are searched for the header.
 pub(crate) const HEADER_SEARCH_ROWS: usize = 10;

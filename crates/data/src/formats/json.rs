@@ -147,7 +147,7 @@ fn wrapped(
     // pandas' `split` orientation stores the column names separately from the rows.
     let mut keys = members.iter().step_by(2);
     let has_names = keys.any(|key| &text[key.clone()] == b"\"columns\"");
-    for member in members.chunks_exact(2) {
+    for member in members.as_chunks::<2>().0 {
         let key: String = serde_json::from_slice(&text[member[0].clone()]).unwrap_or_default();
         let first = child_ranges(text, &member[1]).into_iter().next();
         let first =
@@ -188,7 +188,7 @@ fn wrapped(
 fn unwrap_viewer_row(text: &[u8], row: &Range<usize>) -> Option<Range<usize>> {
     let members = child_ranges(text, row);
     let named = |name: &[u8]| {
-        let mut pairs = members.chunks_exact(2);
+        let mut pairs = members.as_chunks::<2>().0.iter();
         pairs
             .find(|pair| &text[pair[0].clone()] == name)
             .map(|pair| pair[1].clone())

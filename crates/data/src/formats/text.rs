@@ -63,7 +63,7 @@ pub(crate) fn unicode(input: impl Read + Send + 'static) -> Result<Text> {
     input.consume(mark);
     let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;
-    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+    let units = bytes.as_chunks().0.iter().copied().map(unit);
     let text: std::result::Result<String, _> = char::decode_utf16(units).collect();
     let text = text.map_err(|_| {
         Error::new(

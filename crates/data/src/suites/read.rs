@@ -1,6 +1,6 @@
 //! Reads the rows of a suite, and decides which columns hold its questions and reference answers.
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use tina_base::digest::sha256;

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tina_base::atomic_file::{ReplaceOptions, move_into_place, replace_file_with};
 use tracing::info;

@@ -175,8 +175,7 @@ impl ThreadPool {
                 let end = start(range + 1);
                 let claim = |task| (task < end).then_some(task + 1);
                 let counter = &next[range].0;
-                while let Ok(task) =
-                    counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim)
+                while let Ok(task) = counter.try_update(Ordering::Relaxed, Ordering::Relaxed, claim)
                 {
                     if ranges > FEW_RANGES && task + 1 == end {
                         unfinished.0.fetch_sub(1, Ordering::Relaxed);

@@ -3,8 +3,8 @@
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
+use aws_lc_rs::digest::{Context, SHA256, digest as hash};
 use rayon::prelude::*;
-use ring::digest::{Context, SHA256, digest as hash};
 use tina_base::{atomic_file::replace_file, cache_folder};
 
 use crate::weights::mapped::MappedFile;

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 use super::{
     DownloadScope, ModelLocation, ModelSource, locate,

@@ -243,7 +243,7 @@ fn cuts_at_spaces(tokenizer: &tokenizers::Tokenizer) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use rand_chacha::ChaCha8Rng;
 
     use super::*;

@@ -223,9 +223,9 @@ fn read(sampled: &Buffer<i32>, first: usize, rows: usize) -> Result<Vec<Sampled>
     }
     let mut words = vec![0; 2 * rows];
     sampled.read(2 * first, &mut words)?;
-    let decode = |pair: &[i32]| Sampled {
-        token: pair[0] as u32,
-        logprob: f32::from_bits(pair[1] as u32),
+    let decode = |&[token, logprob]: &[i32; 2]| Sampled {
+        token: token as u32,
+        logprob: f32::from_bits(logprob as u32),
     };
-    Ok(words.chunks_exact(2).map(decode).collect())
+    Ok(words.as_chunks().0.iter().map(decode).collect())
 }

@@ -123,11 +123,8 @@ impl<'a> SortedTargets<'a> {
         let mut values = vec![0.0; 2 * self.order.len()];
         self.found.read(0, &mut values)?;
         let mut in_order = vec![TokenLogProb::default(); self.order.len()];
-        for (target, value) in self.order.iter().zip(values.chunks_exact(2)) {
-            in_order[*target] = TokenLogProb {
-                logprob: value[0],
-                entropy: value[1],
-            };
+        for (target, &[logprob, entropy]) in self.order.iter().zip(values.as_chunks().0) {
+            in_order[*target] = TokenLogProb { logprob, entropy };
         }
         Ok(in_order)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 use crate::kernels::attention::PAGE;
 
@@ -58,7 +58,8 @@ impl PrefixCache {
 
 /// Computes the hash of each full page of `tokens`.
 fn page_keys(tokens: &[u32]) -> impl Iterator<Item = PageKey> {
-    tokens.chunks_exact(PAGE).scan([0; 32], |key, tokens| {
+    let (pages, _) = tokens.as_chunks::<PAGE>();
+    pages.iter().scan([0; 32], |key, tokens| {
         let mut hash = Context::new(&SHA256);
         hash.update(key);
         tokens.iter().for_each(|t| hash.update(&t.to_le_bytes()));

@@ -200,9 +200,9 @@ fn sampling<'a>(specs: impl Iterator<Item = &'a SampleSpec>) -> Value {
 
 fn sampled(reply: Reply, rows: usize) -> Result<Vec<Sampled>> {
     let values = reply.tensor(2 * rows)?;
-    let pairs = values.chunks_exact(2).map(|pair| Sampled {
-        token: pair[0] as u32,
-        logprob: pair[1],
-    });
-    Ok(pairs.collect())
+    let decode = |&[token, logprob]: &[f32; 2]| Sampled {
+        token: token as u32,
+        logprob,
+    };
+    Ok(values.as_chunks().0.iter().map(decode).collect())
 }

@@ -117,11 +117,8 @@ impl TorchModel {
         let masks = self.masks(allowed.iter());
         let reply = self.compute("log_probs", &arguments, bytemuck::cast_slice(&masks))?;
         let values = reply.tensor(2 * targets.len())?;
-        let pairs = values.chunks_exact(2).map(|pair| TokenLogProb {
-            logprob: pair[0],
-            entropy: pair[1],
-        });
-        Ok(pairs.collect())
+        let decode = |&[logprob, entropy]: &[f32; 2]| TokenLogProb { logprob, entropy };
+        Ok(values.as_chunks().0.iter().map(decode).collect())
     }
 
     pub(super) fn score_top_k(

@@ -136,7 +136,7 @@ impl Rescue<'_> {
 mod tests {
     use std::path::Path;
 
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use rand_chacha::ChaCha8Rng;
     use tina_metrics::Metrics;
     use tina_proto::v1::RewardRecord;

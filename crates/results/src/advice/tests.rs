@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_metrics::{Metric, Metrics, StepRecord};

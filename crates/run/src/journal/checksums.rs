@@ -3,10 +3,9 @@
 //! SQLite detects a malformed page, but not a flipped bit in a log-prob.
 
 use crc32fast::Hasher;
-use rusqlite::{
-    Row, ToSql,
-    types::{ToSqlOutput, ValueRef},
-};
+use rusqlite::{Row, types::ValueRef};
+
+use super::column::ColumnValue;
 
 pub(super) const TABLES: [&str; 8] = [
     "meta",
@@ -36,16 +35,12 @@ fn add(sum: &mut Hasher, value: ValueRef<'_>) {
     sum.update(bytes);
 }
 
-pub(super) fn compute(values: &[&dyn ToSql]) -> rusqlite::Result<i64> {
+pub(super) fn compute(values: &[&dyn ColumnValue]) -> i64 {
     let mut sum = Hasher::new();
     for value in values {
-        match value.to_sql()? {
-            ToSqlOutput::Borrowed(value) => add(&mut sum, value),
-            ToSqlOutput::Owned(value) => add(&mut sum, ValueRef::from(&value)),
-            _ => return Err(rusqlite::Error::InvalidQuery),
-        }
+        add(&mut sum, value.to_sqlite());
     }
-    Ok(sum.finalize().into())
+    sum.finalize().into()
 }
 
 /// Verifies the checksum of a complete row from one of [`TABLES`].

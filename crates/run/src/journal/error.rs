@@ -26,7 +26,7 @@ impl JournalError {
     /// Wraps an SQLite error for the database at `path`.
     pub(super) fn sqlite(path: &Path, source: &rusqlite::Error) -> Self {
         use rusqlite::ErrorCode as Code;
-        let code = source.sqlite_error().map(|error| error.extended_code);
+        let code = source.sqlite_error().map(|error| error.extended_code.get());
         let path_shown = path.display();
         match source.sqlite_error_code() {
             Some(Code::DatabaseCorrupt | Code::NotADatabase) => Self::damaged(path, source),

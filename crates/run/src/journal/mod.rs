@@ -18,6 +18,7 @@
 //! - `rewards_json` encodes rewards, and `spans` encodes policy versions.
 
 mod checksums;
+mod column;
 mod error;
 mod fingerprint;
 mod fork;

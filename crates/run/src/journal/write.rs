@@ -1,15 +1,15 @@
 //! Turns each [`JournalWrite`] into rows, within the transaction of its batch.
 
 use prost::Message as _;
-use rusqlite::{OptionalExtension as _, ToSql, Transaction, params, params_from_iter, types::Null};
+use rusqlite::{OptionalExtension as _, Transaction, params, params_from_iter, types::Null};
 use serde_json::json;
 use tina_base::{Purpose, RoundId, Version};
 use tina_proto::v1;
 use tina_results::Completion;
 
 use super::{
-    Counters, JournalWrite, PromptRow, checksums, fingerprint::with_live_keys, rewards_json, spans,
-    updates,
+    Counters, JournalWrite, PromptRow, checksums, column::ColumnValue, fingerprint::with_live_keys,
+    rewards_json, spans, updates,
 };
 
 type Result<T> = rusqlite::Result<T>;
@@ -70,10 +70,13 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
 }
 
 /// Writes a row with its checksum. The values are in the table's order.
-pub(super) fn insert(db: &Transaction<'_>, into: &str, values: &[&dyn ToSql]) -> Result<()> {
-    let sum = checksums::compute(values)?;
+pub(super) fn insert(db: &Transaction<'_>, into: &str, values: &[&dyn ColumnValue]) -> Result<()> {
+    let sum = checksums::compute(values);
     let marks = "?, ".repeat(values.len());
-    let all = values.iter().copied().chain([&sum as &dyn ToSql]);
+    let all = values
+        .iter()
+        .map(|value| value.to_sqlite())
+        .chain([sum.to_sqlite()]);
     db.prepare_cached(&format!("{into} VALUES ({marks}?)"))?
         .execute(params_from_iter(all))?;
     Ok(())
@@ -92,8 +95,8 @@ fn write_prompt(db: &Transaction<'_>, row: &PromptRow) -> Result<()> {
     let (group, step) = (row.group.to_wire() as i64, round.step() as i64);
     let tokens = le_bytes(&row.tokens, |token| token.to_le_bytes());
     let (problem, text, reference) = (&row.example_id, &row.text, &row.reference);
-    let row = params![group, purpose, step, problem, text, reference, tokens];
-    insert(db, "INSERT OR REPLACE INTO prompts", row)
+    let row: [&dyn ColumnValue; 7] = [&group, &purpose, &step, problem, text, reference, &tokens];
+    insert(db, "INSERT OR REPLACE INTO prompts", &row)
 }
 
 pub(super) fn write_step(db: &Transaction<'_>, record: &v1::StepRecord) -> Result<()> {
@@ -186,7 +189,7 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
     let tokens = le_bytes(&wire.tokens, |token| token.to_le_bytes());
     let logprobs = le_bytes(&wire.logprobs, |logprob| logprob.to_le_bytes());
     let rewards = rewards_json::to_json(&completion.rewards);
-    let row: [&dyn ToSql; 13] = [
+    let row: [&dyn ColumnValue; 13] = [
         &group,
         &index,
         &&*completion.worker,
@@ -220,7 +223,7 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
         completion.judged,
         completion.correct,
         rewards,
-        checksums::compute(&row)?
+        checksums::compute(&row)
     ])?;
     Ok(())
 }

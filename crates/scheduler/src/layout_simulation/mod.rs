@@ -11,7 +11,7 @@ mod worker;
 
 use std::ops::Range;
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_base::{SampleId, device::DeviceName};
 use tina_config::RunConfig;

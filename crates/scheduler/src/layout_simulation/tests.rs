@@ -1,4 +1,4 @@
-use rand::{Rng, SeedableRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 use tina_metrics::Metric;
 use tina_results::{

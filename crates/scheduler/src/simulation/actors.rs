@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use rand::Rng;
+use rand::RngExt;
 use tina_base::{GroupId, RoundId, SampleId, Version};
 use tina_proto::v1;
 use tina_results::Completion;

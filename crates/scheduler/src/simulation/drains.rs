@@ -1,6 +1,6 @@
 //! An operator who drains workers at random moments.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::Simulation;
 use crate::{Event, ScalingCommand, ScalingEvent};

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use rand::Rng;
+use rand::RngExt;
 use tina_base::SampleId;
 use tina_proto::v1;
 use tina_results::Completion;

@@ -24,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_base::{SampleId, Version};
 use tina_proto::v1;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tina_base::{RoundId, SampleId, Version, digest::Sha256};
 use tina_config::{SftTargets, StageSchedule};

@@ -12,7 +12,7 @@ mod worker;
 
 use std::time::Duration;
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_metrics::Metric;
 use tina_proto::v1::PassCost;

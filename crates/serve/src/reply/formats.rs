@@ -2,7 +2,7 @@
 
 mod styles;
 
-use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Map;
 use tina_chat::{KeptMarkers, RoundTrip};

@@ -108,7 +108,9 @@ fn check(vocabulary: usize, scale: f32, distributions: &[Distribution]) {
     );
     let found = gpu.get::<i32>(sampled, 2 * rows);
     let found = found
-        .chunks_exact(2)
+        .as_chunks::<2>()
+        .0
+        .iter()
         .map(|sampled| (sampled[0], f32::from_bits(sampled[1] as u32)));
     for ((logits, d), (token, logprob)) in logits
         .chunks_exact(vocabulary)
@@ -204,8 +206,8 @@ fn tokens_that_a_grammar_forbids_get_no_probability() {
     let bits = (0..rows * words * 32)
         .map(|bit| ((bit % (words * 32)).is_multiple_of(3)) == (bit < words * 32));
     let bits: Vec<bool> = bits.collect();
-    let word = |bits: &[bool]| (0..32).map(|at| i32::from(bits[at]) << at).sum::<i32>();
-    let allowed: Vec<i32> = bits.chunks_exact(32).map(word).collect();
+    let word = |bits: &[bool; 32]| (0..32).map(|at| i32::from(bits[at]) << at).sum::<i32>();
+    let allowed: Vec<i32> = bits.as_chunks().0.iter().map(word).collect();
     let logits = gpu.put(&before);
     let parameters = Parameters::default().and(logits).and(gpu.put(&allowed));
     let parameters = parameters.and(vocabulary as i32).and(words as i32);

@@ -1,4 +1,4 @@
-use std::{io::Write as _, sync::Barrier, thread};
+use std::{sync::Barrier, thread};
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn cache(folder: &Path) -> Cache {
 
 /// The metadata that the Hub would return for a file with these contents.
 fn found(contents: &[u8]) -> FileMetadata {
-    let digest = ring::digest::digest(&SHA256, contents);
+    let digest = aws_lc_rs::digest::digest(&SHA256, contents);
     let etag = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));
     FileMetadata::named(etag.collect())
 }

@@ -96,7 +96,7 @@ impl Miniature {
             .adapter
             .targets
             .iter()
-            .zip(parameters.chunks_exact_mut(2))
+            .zip(parameters.as_chunks_mut::<2>().0)
         {
             if target
                 .parts

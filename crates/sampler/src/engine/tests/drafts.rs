@@ -1,6 +1,6 @@
 //! Tests that speculative decoding saves passes and changes nothing else.
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{grammar::letters, *};
