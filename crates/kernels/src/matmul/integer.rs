@@ -70,6 +70,13 @@ pub(super) trait Integers: Lanes {
     }
     fn floats(sum: Self::Words) -> Self;
     /// # Safety
+    /// `at` must be aligned, and valid for reading.
+    #[inline(always)]
+    unsafe fn load_volatile(at: *const Self) -> Self {
+        // SAFETY: `at` is aligned, and valid for reading.
+        unsafe { at.read_volatile() }
+    }
+    /// # Safety
     /// `at` must be aligned, and valid for writing.
     #[inline(always)]
     unsafe fn store_volatile(self, at: *mut Self) {
@@ -343,7 +350,7 @@ pub(super) unsafe fn multiply<
                 let d = L::scales::<V>(blocks[p]);
                 for r in 0..H {
                     let (x, at) = (&*x.add(r), &raw mut sums[r][p]);
-                    let before = if in_memory { at.read_volatile() } else { *at };
+                    let before = if in_memory { V::load_volatile(at) } else { *at };
                     let scale = d.mul(V::splat(x.scale));
                     let mut sum = V::floats(dots[r][p]).fma(scale, before);
                     if L::BITS == Width::Four {

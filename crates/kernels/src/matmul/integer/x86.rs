@@ -207,6 +207,17 @@ impl Integers for Avx2 {
     fn floats(sum: Self::Words) -> Self {
         unsafe { Self(_mm256_cvtepi32_ps(sum[0]), _mm256_cvtepi32_ps(sum[1])) }
     }
+    /// Each register is loaded on its own, because the compiler would load the pair as eight
+    /// integers, and assemble the vectors lane by lane.
+    #[inline(always)]
+    unsafe fn load_volatile(at: *const Self) -> Self {
+        unsafe {
+            Self(
+                (&raw const (*at).0).read_volatile(),
+                (&raw const (*at).1).read_volatile(),
+            )
+        }
+    }
     /// Each register is stored on its own, because the compiler would copy the pair through
     /// the stack.
     #[inline(always)]
