@@ -16,7 +16,7 @@ use std::{
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use time::{Duration, OffsetDateTime};
 use tina_base::Role;
@@ -123,7 +123,7 @@ fn make(options: &CertificateOptions) -> Result<Vec<Pair>, CertsError> {
     let now = OffsetDateTime::now_utc();
     let validity = now - CLOCK_SLACK..now + Duration::days(options.days.into());
 
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut authority = params("authority", Vec::new(), &validity)?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -185,7 +185,7 @@ fn sign(
     params.extended_key_usages = vec![usage];
     params.use_authority_key_identifier_extension = true;
 
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     Ok(Pair {
         name: name.to_owned(),
         certificate: params.signed_by(&key, issuer)?.pem(),

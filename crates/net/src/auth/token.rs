@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use aws_lc_rs::{hmac, rand::SecureRandom as _};
+use aws_lc_rs::hmac;
 use subtle::{ConditionallySelectable as _, ConstantTimeEq as _};
 use tina_base::{
     Role,
@@ -61,9 +61,7 @@ pub struct NoRandomSource;
 /// Generates a secret of 256 random bits from the operating system, in hex.
 pub fn new_secret() -> Result<String, NoRandomSource> {
     let mut bytes = [0; 32];
-    aws_lc_rs::rand::SystemRandom::new()
-        .fill(&mut bytes)
-        .map_err(|_| NoRandomSource)?;
+    getrandom::fill(&mut bytes).map_err(|_| NoRandomSource)?;
     Ok(hex(&bytes))
 }
 
