@@ -93,10 +93,9 @@ fn random_completions_satisfy_their_grammar() {
         let object = value.as_object().unwrap();
         let names: Vec<&String> = object.keys().collect();
         // JSON allows the integer `-0`, which serde_json reads as a float.
-        let age = if value["age"].to_string() == "-0.0" {
-            0
-        } else {
-            value["age"].as_i64().unwrap()
+        let age = match value["age"].as_f64() {
+            Some(age) if age == 0.0 && age.is_sign_negative() => 0,
+            _ => value["age"].as_i64().unwrap(),
         };
         names == ["name", "age", "tags"]
             && value["name"].as_str().unwrap().chars().count() <= 8
