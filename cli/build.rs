@@ -5,8 +5,9 @@ mod source_digest;
 
 use std::{io, path::Path, process::Command};
 
-// This gives procedural macros the binary's features of `memchr`, so that they share the regex crates' builds.
+// These give the tests' macros and build scripts the binary's features, so that all share one build of the regex crates.
 use memchr as _;
+use regex_automata as _;
 
 fn main() -> io::Result<()> {
     // `tina-bench` shares this script for the digest, and shouldn't be rebuilt after every commit.
