@@ -5,10 +5,8 @@ mod source_digest;
 
 use std::{io, path::Path, process::Command};
 
-// These give the tests' macros and build scripts the binary's features, so that all share one build of the regex crates.
+// This gives procedural macros the binary's features of `memchr`, so that they share the regex crates' builds.
 use memchr as _;
-use regex_automata as _;
-use regex_syntax as _;
 
 fn main() -> io::Result<()> {
     // `tina-bench` shares this script for the digest, and shouldn't be rebuilt after every commit.
