@@ -1,4 +1,4 @@
-"""Compiles kernels.ptx to machine code with NVIDIA's ptxas, to check it or to ship it. Run it by `.ci/kernels`."""
+"""Compiles the kernels' PTX to machine code with NVIDIA's ptxas, to check it or to ship it. Run it by `.ci/kernels`."""
 
 import pathlib
 import re
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-PTX = ROOT / "crates/model/src/cuda/kernels.ptx"
+PTX = ROOT / "crates/model/src/cuda/ptx"
 TOOLS = ROOT / "target/ptxas"
 # Every driver for CUDA 12 or newer loads the machine code of this ptxas.
 WHEELS = ["nvidia-cuda-nvcc-cu12==12.9.86", "nvidia-cuda-nvdisasm==13.5.76"]
@@ -48,9 +48,17 @@ def tool(name: str) -> pathlib.Path:
     return next(TOOLS.glob(pattern))
 
 
-def compile_for(architecture: str, cubin: pathlib.Path) -> str:
+def modules(architecture: str) -> list[pathlib.Path]:
+    """Returns the PTX that a GPU loads. Hopper needs the portable twins of its own kernels too."""
+    targets = ["sm_80", "sm_90a"] if architecture == "sm_90" else ["sm_80"]
+    return [file for target in targets for file in sorted((PTX / target).glob("*.ptx"))]
+
+
+def compile_for(architecture: str, ptx: pathlib.Path, cubin: pathlib.Path) -> str:
     """Returns what ptxas says about each kernel."""
-    command = [str(tool("ptxas")), "-v", f"-arch={architecture}", str(PTX), "-o", str(cubin)]
+    if ptx.parent.name == "sm_90a":
+        architecture = "sm_90a"
+    command = [str(tool("ptxas")), "-v", f"-arch={architecture}", str(ptx), "-o", str(cubin)]
     return subprocess.run(command, check=True, capture_output=True, text=True).stderr
 
 
@@ -103,11 +111,13 @@ def figure(said: str, unit: str) -> int:
     return int(match[1]) if match else 0
 
 
-def check(architecture: str) -> list[str]:
+def check(architecture: str, ptx: pathlib.Path) -> list[str]:
     """Prints a line for each kernel, and returns what is wrong."""
     with tempfile.TemporaryDirectory() as folder:
         cubin = pathlib.Path(folder, "kernels.cubin")
-        said, listings = compile_for(architecture, cubin), kernels(cubin)
+        said, listings = compile_for(architecture, ptx, cubin), kernels(cubin)
+    if ptx.parent.name == "sm_90a":
+        architecture = "sm_90a"
     faults = []
     for part in said.split("Compiling entry function '")[1:]:
         name = part.partition("'")[0]
@@ -131,7 +141,7 @@ def check(architecture: str) -> list[str]:
 def report(architectures: list[str]) -> None:
     columns = ["registers", "shared", "spilled", "waits", "fewest", "ahead"]
     print(f"{'kernel':37}", *(f"{column:>9}" for column in columns))
-    faults = [fault for architecture in architectures for fault in check(architecture)]
+    faults = [fault for architecture in architectures for ptx in modules(architecture) for fault in check(architecture, ptx)]
     if faults:
         sys.exit("\n".join(faults))
 
@@ -140,9 +150,10 @@ def write_cubins(prefix: pathlib.Path) -> None:
     """The names have the hash of the PTX, so that `tina` never loads the kernels of another build."""
     folder = prefix / "share/tina"
     folder.mkdir(parents=True, exist_ok=True)
-    digest = PTX.read_text().partition("\n")[0].split()[-1]
     for architecture in ARCHITECTURES:
-        compile_for(architecture, folder / f"kernels-{digest[:16]}-{architecture}.cubin")
+        for ptx in modules(architecture):
+            digest = ptx.read_text().partition("\n")[0].split()[-1]
+            compile_for(architecture, ptx, folder / f"{ptx.stem}-{digest[:16]}-{architecture}.cubin")
 
 
 if __name__ == "__main__":

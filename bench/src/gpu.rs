@@ -4,6 +4,7 @@
 //! - `check`: compares small models with the CPU backend
 //! - `speed`: measures decoding and training at a real model's size; `decoding` sets up the
 //!   sequences
+//! - `ops`: checks and times each operation
 //! - `report`: stores the results after every row
 //!
 //! Each test runs in its own process, because a CUDA error leaves the GPU unusable for the rest of
@@ -11,6 +12,7 @@
 
 mod check;
 mod decoding;
+mod ops;
 mod report;
 mod speed;
 
@@ -18,12 +20,15 @@ use std::{
     env, fs,
     path::PathBuf,
     process::Command,
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use serde_json::json;
-use tina_model::{Adapter, Decoder, Device, Dtype, LoadOptions, MapWeights, ModelConfig};
+use tina_model::{
+    Adapter, Decoder, Device, Dtype, Gpu, GpuSpeed, LoadOptions, MapWeights, ModelConfig,
+};
 
 use self::{decoding::Decoding, report::GpuReport};
 use crate::Result;
@@ -58,11 +63,14 @@ pub(crate) struct Args {
     /// LoRA rank, applied to all linear layers; 0 disables the adapter
     #[arg(long, default_value_t = 32)]
     rank: usize,
+    /// Also check and time each operation with these kernels: `portable`, or the suffix of `NAME__SUFFIX`
+    #[arg(long, value_delimiter = ',')]
+    variants: Vec<String>,
 }
 
 /// The names of the GPU tests that `--part` can select, most important first.
 const PARTS: [&str; 12] = [
-    "gpu", "llama", "qwen2", "qwen3", "q8_0", "q4_0", "qwen3_5", "gemma3", "lfm2", "wide",
+    "gpu", "llama", "qwen2", "qwen3", "q8_0", "q4_0", "qwen3_5", "gemma3", "lfm2", "ops",
     "decoding", "learning",
 ];
 /// The name of the model that `--quick` uses.
@@ -157,12 +165,7 @@ impl Bench<'_> {
             "gpu" => return self.describe(report),
             "decoding" => return speed::decoding(self, report),
             "learning" => return speed::learning(self, report),
-            "wide" => {
-                let mut two_layers = self.model()?;
-                two_layers.layers = 2;
-                let name = format!("{}, two layers", self.args.model);
-                return check::run(self, report, &name, (&two_layers, Dtype::Bf16));
-            }
+            "ops" => return ops::run(self, report),
             "qwen2" => ("qwen2", 6, 64),
             "qwen3" => ("qwen3", 3, 128),
             "qwen3_5" => ("qwen3_5_text", 3, 256),
@@ -176,11 +179,22 @@ impl Bench<'_> {
         check::run(self, report, part, (&small(family, heads, width)?, dtype))
     }
 
+    fn gpu(&self) -> Result<&Arc<Gpu>> {
+        match &self.device {
+            Device::Cuda(gpu) => Ok(gpu),
+            _ => Err("`--device` must be a GPU, such as cuda:0".into()),
+        }
+    }
+
+    /// Measures a large copy and a large matmul, which no operation can beat by much.
+    fn limits(&self) -> Result<GpuSpeed> {
+        Ok(self
+            .gpu()?
+            .measure(if self.args.quick { 64 } else { 8192 })?)
+    }
+
     fn describe(&self, report: &mut GpuReport) -> Result<()> {
-        let Device::Cuda(gpu) = &self.device else {
-            return Err("`--device` must be a GPU, such as cuda:0".into());
-        };
-        let speed = gpu.measure(if self.args.quick { 64 } else { 8192 })?;
+        let (gpu, speed) = (self.gpu()?, self.limits()?);
         let row = json!({
             "GPU": gpu.describe()?,
             "GB/s copied": speed.bandwidth / 1e9,

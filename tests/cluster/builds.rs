@@ -121,7 +121,7 @@ fn the_digest_follows_what_is_compiled_and_nothing_else() {
     let compiled = [
         "Cargo.lock",
         "crates/trainer/src/loss/gspo.rs",
-        "crates/model/src/cuda/kernels.ptx",
+        "crates/model/src/cuda/ptx/sm_80/rope.ptx",
         "crates/torch/src/runner/main.py",
         "crates/run/src/journal/schema.sql",
         "learner/src/ranks/messages.rs",

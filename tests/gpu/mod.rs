@@ -8,6 +8,9 @@ mod fallback_to_torch;
 mod fixtures;
 mod forecast;
 mod memory;
+#[allow(dead_code, reason = "the tests need only the portable kernels")]
+#[path = "../../crates/model/src/cuda/ptx/mod.rs"]
+mod ptx;
 mod real_model;
 mod real_size;
 mod self_test;

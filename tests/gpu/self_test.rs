@@ -12,10 +12,13 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tina_gpu_emulator::MACHINE_CODE_PREFIX;
 
-use super::fixtures::bench_of_family;
+use super::{
+    fixtures::bench_of_family,
+    ptx::{self, Module},
+};
 use crate::fixtures::{Bench, FOR_GPUS, on_two_gpus, tina};
 
-const PTX: &str = include_str!("../../crates/model/src/cuda/kernels.ptx");
+const TOP_K: &str = include_str!("../../crates/model/src/cuda/ptx/sm_80/top_k.ptx");
 const SPOIL: &str = "TINA_GPU_EMULATOR_SPOIL";
 const DEFECTS: [&str; 3] = ["index", "term", "sign"];
 const ON_GPU: [&str; 4] = ["--device", "cuda:0", "--set", "run.steps=1"];
@@ -53,6 +56,10 @@ fn self_test(
     (text("status"), text("detail"))
 }
 
+fn all_kernels() -> impl Iterator<Item = &'static str> {
+    ptx::PORTABLE.iter().flat_map(Module::kernels)
+}
+
 /// Returns the kernels in a log of the emulator.
 fn logged_kernels(log: &Path) -> BTreeSet<String> {
     let log = fs::read_to_string(log).unwrap();
@@ -65,7 +72,8 @@ fn logged_kernels(log: &Path) -> BTreeSet<String> {
         }
     };
     // Processes share the log, so a line can be torn.
-    let is_kernel = |name: &String| name == "cuBLASLt" || PTX.contains(&format!(".entry {name}("));
+    let is_kernel =
+        |name: &String| name == "cuBLASLt" || all_kernels().any(|kernel| kernel == name);
     names.map(name).filter(is_kernel).collect()
 }
 
@@ -168,11 +176,9 @@ fn every_defect_in_every_kernel_is_noticed_and_named() {
         }
     }
     assert!(misses.is_empty(), "{misses:#?}");
-    let all = PTX
-        .split(".entry ")
-        .skip(1)
-        .map(|entry| entry.split_once('(').unwrap().0);
-    let untested: Vec<_> = all.filter(|kernel| !tested.contains(*kernel)).collect();
+    let untested: Vec<_> = all_kernels()
+        .filter(|kernel| !tested.contains(*kernel))
+        .collect();
     assert!(untested.is_empty(), "{untested:?}");
 }
 
@@ -272,18 +278,24 @@ fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
     );
 }
 
-/// Installs `tina` like a release, with `ptx` as its precompiled kernels. The program looks for those
-/// beside its own path. Returns the folder that has `bin/tina`.
-fn install_with_machine_code(ptx: &str) -> TempDir {
+/// Installs `tina` like a release, with precompiled kernels, of which `top_k.cu` has the PTX `top_k`. The
+/// program looks for those beside its own path. Returns the folder that has `bin/tina`.
+fn install_with_machine_code(top_k: &str) -> TempDir {
     let prefix = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let shared = prefix.path().join("share/tina");
     fs::create_dir_all(prefix.path().join("bin")).unwrap();
     fs::create_dir_all(&shared).unwrap();
     fs::hard_link(env!("CARGO_BIN_EXE_tina"), prefix.path().join("bin/tina")).unwrap();
 
-    let hash = &PTX.lines().next().unwrap().rsplit(' ').next().unwrap()[..16];
-    let cubin = shared.join(format!("kernels-{hash}-sm_86.cubin"));
-    fs::write(cubin, format!("{MACHINE_CODE_PREFIX}{ptx}\0")).unwrap();
+    for module in ptx::PORTABLE {
+        let text = if module.name == "top_k" {
+            top_k
+        } else {
+            module.text
+        };
+        let cubin = shared.join(module.cubin_name("sm_86"));
+        fs::write(cubin, format!("{MACHINE_CODE_PREFIX}{text}\0")).unwrap();
+    }
     prefix
 }
 
@@ -292,7 +304,7 @@ fn with_stride(kernel: &str, addition: &str, stride: usize, wrong_stride: usize)
     let (entry, constant) = (format!(".entry {kernel}("), format!(", {stride};"));
     let mut is_inside = false;
     let mut ptx = String::new();
-    for line in PTX.split_inclusive('\n') {
+    for line in TOP_K.split_inclusive('\n') {
         if line.contains(".entry ") {
             is_inside = line.contains(&entry);
         }
@@ -302,7 +314,7 @@ fn with_stride(kernel: &str, addition: &str, stride: usize, wrong_stride: usize)
             ptx += line;
         }
     }
-    assert!(ptx != PTX, "{kernel} has no {addition} of {stride}");
+    assert!(ptx != TOP_K, "{kernel} has no {addition} of {stride}");
     ptx
 }
 
@@ -318,7 +330,7 @@ fn slow_a_defect_after_the_first_round_of_a_top_k_kernel_is_noticed() {
         println!("{status}: {detail}");
         (status, detail)
     };
-    assert_eq!(run(PTX, &many_rounds).0, "ok");
+    assert_eq!(run(TOP_K, &many_rounds).0, "ok");
 
     // The first kernel skips every second round, and the others read their first logits again.
     let cases = [
@@ -345,7 +357,7 @@ fn slow_a_defect_after_the_first_round_of_a_top_k_kernel_is_noticed() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn wrong_machine_code_is_replaced_by_ptx() {
-    let prefix = install_with_machine_code(PTX);
+    let prefix = install_with_machine_code(TOP_K);
     let program = prefix.path().join("bin/tina");
     let bench = bench();
     let run = |environment: &[(&str, &str)]| {

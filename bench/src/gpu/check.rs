@@ -7,7 +7,7 @@ use tina_model::{
     ModelConfig, PackedRows, SavePolicy,
 };
 
-use super::{Bench, Decoding, GpuReport, decoding::tokens};
+use super::{Args, Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
 
 /// The tolerances for bf16 rounding error, in this order: for logits (relative to the largest
@@ -28,26 +28,59 @@ struct Outputs {
     gradients: Vec<Vec<f32>>,
 }
 
-/// Loads the same random weights on the CPU and on the GPU. Unless they are quantized, the CPU computes
-/// in f32, because its own rounding in bf16 would count as an error of the GPU.
-fn load_on_both(model: &ModelConfig, dtype: Dtype, gpu: &Device) -> Result<(Decoder, Decoder)> {
-    let mut weights = MapWeights::random(model, 1)?;
-    for tensor in weights.0.values_mut() {
-        *tensor = tensor.to_dtype(candle_core::DType::BF16)?;
-    }
-    let load = |device: &Device, dtype| {
-        let options = LoadOptions {
-            dtype,
-            ..LoadOptions::for_training(device.clone())
-        };
-        Decoder::load(model, &weights, &options)
-    };
+/// A model with random weights, and its results on the CPU.
+pub(super) struct Reference {
+    model: ModelConfig,
+    dtype: Dtype,
+    weights: MapWeights,
+    adapter: Adapter,
+    prompt: usize,
+    repetitions: usize,
+    expected: Outputs,
+}
 
-    let reference = match dtype {
-        Dtype::Blocks(_) => dtype,
-        _ => Dtype::F32,
+fn load(
+    model: &ModelConfig,
+    weights: &MapWeights,
+    dtype: Dtype,
+    device: &Device,
+) -> Result<Decoder> {
+    let options = LoadOptions {
+        dtype,
+        ..LoadOptions::for_training(device.clone())
     };
-    Ok((load(&Device::Cpu, reference)?, load(gpu, dtype)?))
+    Ok(Decoder::load(model, weights, &options)?)
+}
+
+impl Reference {
+    /// Unless the weights are quantized, the CPU computes in f32, because its own rounding in bf16 would
+    /// count as an error of the GPU.
+    pub(super) fn new(args: &Args, model: &ModelConfig, dtype: Dtype) -> Result<Self> {
+        let mut weights = MapWeights::random(model, 1)?;
+        for tensor in weights.0.values_mut() {
+            *tensor = tensor.to_dtype(candle_core::DType::BF16)?;
+        }
+        let cpu_dtype = match dtype {
+            Dtype::Blocks(_) => dtype,
+            _ => Dtype::F32,
+        };
+        let cpu = load(model, &weights, cpu_dtype, &Device::Cpu)?;
+        let adapter = Adapter::random(4, model, 3)?;
+        let (prompt, repetitions) = SIZES[usize::from(args.quick)];
+        Ok(Self {
+            expected: compute(&cpu, &adapter, prompt)?,
+            model: model.clone(),
+            dtype,
+            weights,
+            adapter,
+            prompt,
+            repetitions,
+        })
+    }
+
+    pub(super) fn load_on(&self, device: &Device) -> Result<Decoder> {
+        load(&self.model, &self.weights, self.dtype, device)
+    }
 }
 
 pub(super) fn run(
@@ -56,14 +89,23 @@ pub(super) fn run(
     name: &str,
     (model, dtype): (&ModelConfig, Dtype),
 ) -> Result<()> {
-    let (cpu, gpu) = load_on_both(model, dtype, &bench.device)?;
-    let adapter = Adapter::random(4, model, 3)?;
-    let (prompt, times) = SIZES[usize::from(bench.args.quick)];
-    let compute = |decoder: &Decoder| compute(decoder, &adapter, prompt);
-    let (expected, found) = (compute(&cpu)?, compute(&gpu)?);
+    let reference = Reference::new(bench.args, model, dtype)?;
+    compare(&reference, &reference.load_on(&bench.device)?, report, name)
+}
+
+pub(super) fn compare(
+    reference: &Reference,
+    gpu: &Decoder,
+    report: &mut GpuReport,
+    name: &str,
+) -> Result<()> {
+    let Reference {
+        adapter, expected, ..
+    } = reference;
+    let found = compute(gpu, adapter, reference.prompt)?;
     let mut deterministic = true;
-    for _ in 1..times {
-        deterministic &= compute(&gpu)? == found;
+    for _ in 1..reference.repetitions {
+        deterministic &= compute(gpu, adapter, reference.prompt)? == found;
     }
     let gradients = expected.gradients.iter().zip(&found.gradients);
     let gradients = gradients
@@ -84,7 +126,7 @@ pub(super) fn run(
         largest(&expected.logprobs, &found.logprobs),
         gradient,
     ];
-    let others = batch_size_mismatches(&gpu, &adapter)?;
+    let others = batch_size_mismatches(gpu, adapter)?;
     let correct = off.iter().zip(TOLERANCES).all(|(off, close)| *off < close);
     report.add(
         "Beside the CPU",

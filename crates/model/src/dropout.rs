@@ -2,7 +2,7 @@
 //!
 //! The mask is a hash of the seed, the row's token prefix, the layer, the module and the column.
 //! Micro-batches of any size therefore drop the same values, and so does a layer that is recomputed
-//! for activation checkpointing. `cuda/kernels/dropout.cuh` computes the same mask.
+//! for activation checkpointing. `cuda/ops/dropout.cuh` computes the same mask.
 
 use crate::kernels::{scatter::mix, thread_pool};
 

@@ -55,8 +55,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use adapter::{Adapter, AdapterFolder};
 pub use control_groups::memory_kills;
 pub use cuda::{
-    CheckResult, Gpu, GpuMemory, GpuSpeed, GpuUnavailable, SelfTestReport, gpu_logit_chunk_rows,
-    gpu_sampling_bytes, self_test,
+    CheckResult, Gpu, GpuMemory, GpuSpeed, GpuUnavailable, OperationTime, SelfTestReport,
+    Workbench, gpu_logit_chunk_rows, gpu_sampling_bytes, self_test,
 };
 pub use decoder::{Decoder, PREFILL_ROWS};
 pub use device::{Device, DeviceUnavailable, gpu_memory, gpu_name};

@@ -2,6 +2,7 @@
 
 import ctypes
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -33,6 +34,11 @@ def encode(argument: Argument) -> bytes:
     if isinstance(argument, int):
         return np.int64(argument).tobytes()
     return argument + bytes(256)
+
+
+def read_ptx(folder: str) -> str:
+    """Joins Tina's modules, which the emulator can load as one."""
+    return "".join(file.read_text() for file in sorted(Path(folder).glob("*.ptx")))
 
 
 class Gpu:

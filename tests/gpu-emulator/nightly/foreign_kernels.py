@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs PTX from Triton and CUB on the emulator, and compares the results with NumPy.
 
-    foreign_kernels.py libtina_gpu_emulator.so kernels.ptx
+    foreign_kernels.py libtina_gpu_emulator.so PTX_FOLDER
 
 Tina's kernels and the emulator could share a misreading of the PTX manual. The lane layouts of Triton and CUB are known
 to work on real GPUs. As a control, each kernel also runs with deliberate misreadings, which must make it fail.
@@ -22,7 +22,7 @@ import nvidia
 import triton
 import triton_kernels
 from cuda.bindings import nvrtc
-from cuda_driver import Gpu, from_bf16, relative_error, to_bf16
+from cuda_driver import Gpu, from_bf16, read_ptx, relative_error, to_bf16
 from triton.backends.compiler import GPUTarget
 
 TIMEOUT_SECONDS = 300
@@ -201,7 +201,7 @@ def main() -> None:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
     library = sys.argv[1]
-    unconfirmed = cross_lane_instructions(Path(sys.argv[2]).read_text())
+    unconfirmed = cross_lane_instructions(read_ptx(sys.argv[2]))
     controls: Counter[str] = Counter()
     failures = []
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares Tina's attention and vocabulary kernels with NumPy at the paper's size.
 
-    real_size.py libtina_gpu_emulator.so kernels.ptx
+    real_size.py libtina_gpu_emulator.so PTX_FOLDER
 
 The sequence has 4,096 positions, and its pages lie 40 GB after the start of the KV cache, where a 32-bit offset would
 have overflowed. Only some tiles are computed, because the emulator is slow.
@@ -9,10 +9,9 @@ have overflowed. Only some tiles are computed, because the emulator is slow.
 
 import struct
 import sys
-from pathlib import Path
 
 import numpy as np
-from cuda_driver import Gpu, from_bf16, relative_error, to_bf16
+from cuda_driver import Gpu, from_bf16, read_ptx, relative_error, to_bf16
 
 POSITIONS = 4096
 PROMPT = 200
@@ -189,7 +188,7 @@ def check_vocabulary(gpu: Gpu) -> None:
 def main() -> None:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
-    gpu = Gpu(sys.argv[1], Path(sys.argv[2]).read_text())
+    gpu = Gpu(sys.argv[1], read_ptx(sys.argv[2]))
     attention = Attention(gpu)
     attention.check_decoding(attention.check_prefill())
     attention.check_backward()

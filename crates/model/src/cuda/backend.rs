@@ -6,7 +6,7 @@ use tina_model_files::{LoraConfig, ModelConfig, ModelError, Result, weights::Wei
 
 use super::{
     CudaActivations, CudaAdapter, CudaGradients, CudaModel, CudaPages, Gpu, PassOutput, PassRows,
-    RowRequest, memory, training::Scored,
+    RowRequest, memory, passes::training::Scored,
 };
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, Gradients, KvCache, LoadOptions,

@@ -4,15 +4,12 @@ use std::{any::Any, sync::Arc};
 
 use candle_core::Tensor;
 
-use super::gpu::{Argument, Buffer, Gpu};
+use super::{Buffer, Gpu, ops::add_gradients::add_gradients};
 use crate::{
     adapter::Adapter,
     gradients::{GradientSums, LayerGradients, another_adapter},
 };
 use tina_model_files::Result;
-
-/// The number of values that one thread block of the `add_gradients` kernel handles.
-const BLOCK: usize = 1024;
 
 /// The LoRA gradients as one flat GPU buffer, ordered by layer and module. For each module, the
 /// gradient of A precedes that of Bᵀ.
@@ -43,19 +40,10 @@ impl GradientSums for CudaGradients {
     /// The result is bit-identical to that on a CPU.
     fn add(&mut self, other: &dyn Any) -> Result<()> {
         let other: &Self = other.downcast_ref().ok_or_else(another_adapter)?;
-        let count = self.values.len();
-        if count != other.values.len() {
+        if self.values.len() != other.values.len() {
             return Err(another_adapter());
         }
-        // Matrix widths are multiples of 64, so the gradient divides evenly into thread blocks.
-        let arguments: [&dyn Argument; 3] =
-            [&self.values.at(0), &other.values.at(0), &(count as i32)];
-        self.gpu.launch(
-            "add_gradients",
-            [count.div_ceil(BLOCK), 1, 1],
-            256,
-            &arguments,
-        )
+        add_gradients(&self.gpu, &self.values, &other.values)
     }
 
     fn into_tensors(self: Box<Self>, adapter: &Adapter) -> Result<Vec<Tensor>> {

@@ -1,99 +1,61 @@
 //! The CUDA backend. Weights and activations are bf16, with f32 accumulation. The kernels are
 //! batch-invariant: a token's result doesn't depend on the other tokens in its pass.
 //!
-//! - `gpu`: the device, its memory and kernel launches; `libraries`: finds the driver and cuBLASLt;
-//!   `cublaslt`: bindings
-//! - `context`: opens a GPU that may be exclusive or busy; `pool`: gets freed memory back
-//! - `dispatch`: the fallbacks that the self-test can choose; `switches`: forcing them
-//! - `weights`: frozen weights with fused LoRA; `quantized`: block-quantized weights
-//! - `matmul`: chooses cuBLASLt's algorithms; `matmul_descriptor`: the calls for one shape
-//! - `pages`: the paged KV cache; `growing`: its memory, which grows in place
-//! - `sampling`: prefill and decode passes; `token_sampling`: samples tokens from logits;
-//!   `workspace`: the buffers of a pass; `graphs`: CUDA graphs for decode steps
-//! - `training`: training passes; `packed`: sequence packing; `vocabulary`: log-probs and their
-//!   gradient; `backward` and `linear_backward`: the backward pass; `gradients`: gradient
-//!   accumulation; `dropout`: LoRA dropout
-//! - `top_k`: the log-probs of k tokens and of the rest, for distillation
-//! - `sampling_memory`: estimates the memory of sampling passes
-//! - `speed`: measures memory bandwidth and matmul throughput
-//! - `kernels/`: the sources, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
-//! - `mixers`: attention and the recurrent layers
-//! - `backend`: the implementation of the trait; `load`: uploads the weights; `memory`: its estimates
-//! - `self_test`: compares the kernels with the CPU's
+//! - `driver`: the device, its memory and kernel launches
+//! - `ops`: the kernels, each with its launcher; `ptx`: what they compile to
+//! - `passes`: sampling and training, composed of these operations
+//! - `weights`: frozen weights with fused LoRA; `quantized`: block-quantized weights; `load`: uploads
+//!   them; `memory`: its estimates
+//! - `pages`: the paged KV cache; `gradients`: gradient accumulation
+//! - `backend`: the implementation of the trait
+//! - `self_test`: compares the kernels with the CPU's; `workbench`: times each operation; `speed`:
+//!   measures memory bandwidth and matmul throughput
 //!
 //! docs/kernels.md has a map of the kernels. A row is the activation vector of one token. The LoRA
 //! down-projection x Aᵀ takes `lora_cols` columns after each row of x.
 
 mod backend;
-pub(crate) mod backward;
-#[allow(unsafe_code, reason = "the driver is C")]
-mod context;
-#[allow(unsafe_code, reason = "cuBLASLt is C")]
-mod cublaslt;
-mod dispatch;
-mod dropout;
-#[allow(unsafe_code, reason = "the driver is C")]
-pub(crate) mod gpu;
+mod driver;
 mod gradients;
-mod graphs;
-#[allow(unsafe_code, reason = "the driver is C")]
-mod growing;
-#[allow(unsafe_code, reason = "the driver and cuBLASLt are C")]
-mod libraries;
-#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
-mod linear_backward;
 mod load;
-mod machine_code;
-mod matmul;
-#[allow(unsafe_code, reason = "cuBLASLt is C")]
-mod matmul_descriptor;
 mod memory;
-mod mixers;
-mod packed;
+mod ops;
 mod pages;
-#[allow(unsafe_code, reason = "the driver is C")]
-mod pool;
-#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
+mod passes;
+mod ptx;
 mod quantized;
-#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
-pub(crate) mod sampling;
-mod sampling_memory;
 mod self_test;
 mod speed;
-mod switches;
-mod token_sampling;
-mod top_k;
-pub(crate) mod training;
-mod unavailable;
-mod vocabulary;
-pub(crate) mod weights;
-mod workspace;
+mod weights;
+mod workbench;
 
 use std::sync::{Arc, Mutex, Weak};
 
 pub(crate) use backend::{load, prepare_adapter};
-pub(crate) use dispatch::{GRAPH, MATMUL};
-pub(crate) use gpu::Buffer;
-pub use gpu::{Gpu, GpuMemory};
+pub(crate) use driver::{
+    Buffer, GpuSwitches,
+    dispatch::{GRAPH, MATMUL},
+};
+pub use driver::{Gpu, GpuMemory, GpuUnavailable};
 pub(crate) use gradients::CudaGradients;
-use graphs::CudaGraphCache;
-use matmul::Matmuls;
+use ops::matmul::Matmuls;
 pub(crate) use pages::CudaPages;
-pub(crate) use sampling::PassRows;
-pub use sampling_memory::gpu_sampling_bytes;
+use passes::{
+    graphs::CudaGraphCache, mixers::recurrent::CudaRecurrent, training::Spare, workspace::Workspace,
+};
+pub(crate) use passes::{
+    sampling::PassRows,
+    token_sampling::{PassOutput, RowRequest},
+    training::CudaActivations,
+};
+pub use passes::{sampling_memory::gpu_sampling_bytes, vocabulary::gpu_logit_chunk_rows};
 pub use self_test::{CheckResult, SelfTestReport, self_test};
 pub(crate) use self_test::{Coverage, pass_self_test};
 pub use speed::GpuSpeed;
-pub(crate) use switches::GpuSwitches;
-pub(crate) use token_sampling::{PassOutput, RowRequest};
-pub(crate) use training::CudaActivations;
-use training::Spare;
-pub use unavailable::GpuUnavailable;
-pub use vocabulary::gpu_logit_chunk_rows;
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
-use workspace::Workspace;
+pub use workbench::{OperationTime, Workbench};
 
-use crate::{cuda::mixers::recurrent::CudaRecurrent, rotary::RotaryEmbedding};
+use crate::rotary::RotaryEmbedding;
 use tina_model_files::{Dtype, ModelError, Result, config::ModelConfig};
 
 /// A model's frozen weights on a GPU.
@@ -109,7 +71,7 @@ pub(crate) struct CudaModel {
 }
 
 #[derive(Debug)]
-struct Weights {
+pub(crate) struct Weights {
     /// The token embedding table, `[vocab, hidden]`.
     embedding: CudaLinear,
     lm_head: Option<CudaLinear>,
@@ -125,7 +87,7 @@ impl Weights {
 }
 
 #[derive(Debug)]
-struct GpuState {
+pub(crate) struct GpuState {
     weights: Weights,
     /// The adapter whose B matrices are currently fused into the frozen weights.
     adapter: Weak<CudaAdapter>,

@@ -6,8 +6,8 @@ use cudarc::driver::{DriverError, sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY};
 use half::bf16;
 
 use super::{
-    gpu::{Buffer, Gpu},
-    growing::GrowingMemory,
+    driver::growing::GrowingMemory,
+    driver::{Buffer, Gpu},
 };
 use crate::{
     backend::{DeviceData, KvLayout, KvStorage, downcast_ref},

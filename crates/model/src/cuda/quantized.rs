@@ -8,8 +8,15 @@ use half::{bf16, f16};
 
 use super::{
     CudaLayer, CudaLinear,
-    gpu::{Argument, Buffer, Gpu, address, resize_buffer},
-    matmul::{Matmuls, OutputMode},
+    driver::{Buffer, Gpu, address, resize_buffer},
+    ops::matmul::{Matmuls, OutputMode},
+    ops::{
+        copy::copy_columns,
+        embedding::QuantizedEmbedding,
+        quantized_matmul::{
+            Dequantize, QUANT_ROWS, QuantizedMatmul, QuantizedMatmulArgs, QuantizedMatrix,
+        },
+    },
     weights::CudaWeights,
 };
 use crate::kernels::{
@@ -21,11 +28,6 @@ use tina_model_files::Result;
 /// The maximum number of rows for which a training pass dequantizes weights in registers. That
 /// kernel repeats the dequantization for every 64 rows, so cuBLASLt is faster for larger passes.
 pub(super) const MAX_FUSED_DEQUANT_ROWS: usize = 256;
-/// The number of thread blocks needed to keep a large GPU busy. If a matmul would launch fewer, the
-/// four warps of each block split the columns between them.
-const ENOUGH_BLOCKS: usize = 256;
-/// The number of rows in a tile of weights, which has [`BLOCK`] columns.
-const QUANT_ROWS: usize = 16;
 /// The number of threads that share a tile.
 const LANES: usize = 32;
 
@@ -42,35 +44,6 @@ pub(super) struct QuantizedWeights {
     /// lora_cols]`.
     pub(super) b: u64,
 }
-
-/// A kernel argument with the same layout as the CUDA struct `QuantizedMatrix` in `quantized.cuh`.
-#[repr(C)]
-struct QuantizedMatrix {
-    quants: u64,
-    scales: u64,
-    out_features: i32,
-    in_features: i32,
-}
-
-/// A kernel argument with the same layout as the CUDA struct `QuantizedMatmulArgs` in `quantized_matmul.cu`.
-#[repr(C)]
-struct QuantizedMatmulArgs {
-    x: u64,
-    b: u64,
-    residual: u64,
-    y: u64,
-    rows: i32,
-    lora_cols: i32,
-    is_f32: i32,
-    warps_per_tile: i32,
-}
-
-// SAFETY: `QuantizedMatrix` is `repr(C)`, with the same fields in the same order as `QuantizedMatrix` in
-// `quantized.cuh`.
-unsafe impl Argument for QuantizedMatrix {}
-// SAFETY: `QuantizedMatmulArgs` is `repr(C)`, with the same fields in the same order as `QuantizedMatmulArgs` in
-// `quantized_matmul.cu`.
-unsafe impl Argument for QuantizedMatmulArgs {}
 
 impl QuantizedWeights {
     /// Uploads matrices that have the same input, concatenated along the output dimension.
@@ -104,14 +77,6 @@ impl QuantizedWeights {
         }
     }
 
-    fn kernel(&self, name: &str) -> String {
-        let bits = match self.bits {
-            Bits::Four => 4,
-            Bits::Eight => 8,
-        };
-        format!("{name}_q{bits}")
-    }
-
     /// Computes `y = x [W, s B]ᵀ`, a quantized matmul with fused LoRA. `x`, `residual` and `y` are
     /// the GPU addresses of the input `[rows, in_features + lora_cols]`, the residual to add, and the
     /// output.
@@ -122,13 +87,9 @@ impl QuantizedWeights {
         [x, residual, y]: [u64; 3],
         out: OutputMode,
     ) -> Result<()> {
-        let block_m = if rows <= 32 { 16 } else { 64 };
-        let groups = rows.div_ceil(block_m);
-        let has_enough = groups * self.out_features.div_ceil(4 * QUANT_ROWS) >= ENOUGH_BLOCKS;
-        let warps_per_tile = if has_enough { 1 } else { 4 };
         let args = QuantizedMatmulArgs {
             x,
-            b: self.b,
+            lora_b: self.b,
             residual: if out == OutputMode::AccumulateF32 {
                 residual
             } else {
@@ -138,15 +99,13 @@ impl QuantizedWeights {
             rows: rows as i32,
             lora_cols: lora_cols as i32,
             is_f32: i32::from(out != OutputMode::Bf16),
-            warps_per_tile: warps_per_tile as i32,
+            ..QuantizedMatmulArgs::default()
         };
-        let grid = [
-            groups,
-            self.out_features.div_ceil(4 * QUANT_ROWS / warps_per_tile),
-            1,
-        ];
-        let kernel = self.kernel(&format!("quantized_matmul_m{block_m}"));
-        gpu.launch(&kernel, grid, 128, &[&self.stored(), &args])
+        QuantizedMatmul {
+            w: self.stored(),
+            args,
+        }
+        .launch(gpu, self.bits)
     }
 
     /// Dequantizes `rows` rows of the weights with fused LoRA, `[W, s B]`, and writes them in bf16
@@ -159,23 +118,18 @@ impl QuantizedWeights {
         to: u64,
     ) -> Result<()> {
         let stride = self.in_features + lora_cols;
-        let arguments: [&dyn Argument; 4] = [
-            &self.stored(),
-            &to,
-            &(stride as i32),
-            &((first / QUANT_ROWS) as i32),
-        ];
-        let grid = [
-            self.in_features.div_ceil(8 * BLOCK),
-            rows.div_ceil(QUANT_ROWS),
-            1,
-        ];
-        gpu.launch(&self.kernel("dequantize"), grid, 256, &arguments)?;
+        Dequantize {
+            w: self.stored(),
+            dst: to,
+            stride: stride as i32,
+            first: (first / QUANT_ROWS) as i32,
+        }
+        .launch(gpu, self.bits, rows)?;
         if lora_cols > 0 {
             let size = size_of::<bf16>() as u64;
             let from = self.b + (first * lora_cols) as u64 * size;
             let to = to + self.in_features as u64 * size;
-            gpu.copy_columns((from, lora_cols), (to, stride), lora_cols, rows)?;
+            copy_columns(gpu, (from, lora_cols), (to, stride), lora_cols, rows)?;
         }
         Ok(())
     }
@@ -188,8 +142,13 @@ impl QuantizedWeights {
         [tokens, h]: [u64; 2],
         scale: f32,
     ) -> Result<()> {
-        let arguments: [&dyn Argument; 4] = [&tokens, &self.stored(), &h, &scale];
-        gpu.launch(&self.kernel("embedding"), [rows, 1, 1], 128, &arguments)
+        QuantizedEmbedding {
+            tokens,
+            w: self.stored(),
+            h,
+            scale,
+        }
+        .launch(gpu, self.bits, rows)
     }
 }
 

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use half::bf16;
 
 use super::{
-    gpu::{Buffer, Gpu},
-    matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
+    driver::{Buffer, Gpu},
+    ops::copy::copy_columns,
+    ops::matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
 };
 use crate::kernels::scatter::mix;
 use tina_model_files::Result;
@@ -38,7 +39,13 @@ impl Gpu {
         memory.write(&noise)?;
         let half = (memory.at(0), 4 * size);
         let copying = seconds(self, || {
-            self.copy_columns(half, (memory.at(4 * values), 4 * size), 4 * size, size)
+            copy_columns(
+                self,
+                half,
+                (memory.at(4 * values), 4 * size),
+                4 * size,
+                size,
+            )
         })?;
         let shape = MatmulShape {
             rows: size,

@@ -8,14 +8,15 @@ use half::bf16;
 
 use super::{
     CudaModel,
-    gpu::{Buffer, Gpu},
+    driver::{Buffer, Gpu},
+    ops::copy::copy_columns,
     quantized::QuantizedWeights,
 };
 use crate::{
     adapter::{Adapter, LayerPairs},
     attention::Attention,
-    cuda::mixers::CudaMixer,
-    cuda::mixers::recurrent::{CudaRecurrent, HostRecurrent},
+    cuda::passes::mixers::CudaMixer,
+    cuda::passes::mixers::recurrent::{CudaRecurrent, HostRecurrent},
     kernels::{
         bf16::{round, to_bf16},
         blocks::Blocks,
@@ -194,11 +195,11 @@ impl CudaLinear {
                 (values.at(0), in_features + *room),
                 (wider.at(0), in_features + lora_cols),
             );
-            gpu.copy_columns(from, to, in_features, out_features)?;
+            copy_columns(gpu, from, to, in_features, out_features)?;
             (*values, *room) = (wider, lora_cols);
         }
         let to = (values.at(in_features), in_features + *room);
-        gpu.copy_columns((b, lora_cols), to, lora_cols, out_features)
+        copy_columns(gpu, (b, lora_cols), to, lora_cols, out_features)
     }
 }
 

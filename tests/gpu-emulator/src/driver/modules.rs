@@ -52,6 +52,9 @@ exported! {
         if image.starts_with("\x7fELF") && !image.starts_with(MACHINE_CODE_PREFIX) {
             return Err(Failure::new(code::NOT_SUPPORTED, "machine code can't be emulated, only PTX"));
         }
+        if image.contains(".target sm_90a") {
+            return Err(Failure::new(code::NO_BINARY_FOR_GPU, "only the portable target is emulated"));
+        }
         let module = Module::new(&image)?;
         write_output(out, driver.modules.add((current_gpu()?, Arc::new(module))))
     }

@@ -5,9 +5,13 @@ use std::sync::LazyLock;
 use half::bf16;
 use tina_gpu_emulator::{Launch, Memory, Module, run};
 
-const KERNELS: &str = include_str!("../../../../crates/model/src/cuda/kernels.ptx");
+use crate::ptx;
+
 /// All tests share the parsed kernels, because parsing takes longer than most launches.
-static MODULE: LazyLock<Module> = LazyLock::new(|| Module::new(KERNELS).unwrap());
+static MODULE: LazyLock<Module> = LazyLock::new(|| {
+    let texts: Vec<&str> = ptx::PORTABLE.iter().map(|module| module.text).collect();
+    Module::new(&texts.concat()).unwrap()
+});
 /// `SLICE` is the number of columns of x that one thread block processes, and the next constant is
 /// the number of rows.
 const SLICE: usize = 256;

@@ -10,6 +10,9 @@ mod attention;
 mod dropout;
 mod gpu;
 mod loads;
+#[allow(dead_code, reason = "the tests need only the portable kernels")]
+#[path = "../../../../crates/model/src/cuda/ptx/mod.rs"]
+mod ptx;
 mod rows;
 mod sampling;
 mod training;

@@ -13,6 +13,7 @@ use super::miniature::Miniature;
 use crate::{
     Adapter, AllowedTokens, Decoder, Device, Distribution, Dropout, ForwardOptions, Gpu, KvCache,
     LoadOptions, PackedRows, SampleSpec, SamplingScratch, SavePolicy, SavedActivations, Target,
+    cuda::driver::dispatch::PORTABLE,
     kernels::{attention::PAGE, scatter::mix},
     vectors::{largest, relative_error, signed_values},
 };
@@ -38,6 +39,7 @@ pub struct CheckResult {
     /// How far the GPU's result is from the CPU's. It is NaN if the result contains NaN.
     pub error: f32,
     pub tolerance: f32,
+    pub(super) reference: Reference,
     /// The kernels that ran during this check.
     pub launched: BTreeSet<String>,
 }
@@ -61,9 +63,13 @@ impl fmt::Display for CheckResult {
         } else {
             format!("{:.0e}", self.error)
         };
+        let reference = match self.reference {
+            Reference::Cpu => "the CPU's",
+            Reference::PortableKernels => "that of the portable kernels",
+        };
         write!(
             f,
-            "{name} differs from the CPU's by {error}, where rounding explains up to {tolerance}"
+            "{name} differs from {reference} by {error}, where rounding explains up to {tolerance}"
         )
     }
 }
@@ -114,21 +120,45 @@ pub(super) const TOP_K: [Check; 3] = [
     ),
 ];
 
+/// What a GPU's results are compared with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reference {
+    Cpu,
+    /// The same GPU without the kernels for Hopper. Both sides round to bf16 at the same places, so
+    /// only half of each tolerance is allowed.
+    PortableKernels,
+}
+
 /// Runs checks in their order, and stops after the first one that fails.
 pub(super) fn run(
     gpu: &Arc<Gpu>,
+    reference: Reference,
     miniature: &Miniature,
     options: &LoadOptions,
     checks: &[Check],
 ) -> Result<Vec<CheckResult>> {
-    let mut pair = Pair::new(miniature, options)?;
+    let (reference_options, strictness) = match reference {
+        Reference::Cpu => (on_cpu(options), 1.0),
+        Reference::PortableKernels => {
+            let device = Device::Cuda(gpu.with_variant(PORTABLE)?);
+            (
+                LoadOptions {
+                    device,
+                    ..options.clone()
+                },
+                0.5,
+            )
+        }
+    };
+    let mut pair = Pair::new(miniature, &reference_options, options)?;
     let mut results = Vec::new();
     for &Check(name, tolerance, check) in checks {
         let (error, launched) = gpu.trace(|| check(&mut pair));
         let result = CheckResult {
             name,
             error: error?,
-            tolerance,
+            tolerance: strictness * tolerance,
+            reference,
             launched,
         };
         let has_passed = result.has_passed();
@@ -142,7 +172,7 @@ pub(super) fn run(
 
 /// The miniature model on both devices.
 struct Pair {
-    cpu: Side,
+    reference: Side,
     gpu: Side,
     training_prompt: usize,
 }
@@ -156,18 +186,21 @@ struct Side {
     decoder: Decoder,
 }
 
+fn on_cpu(options: &LoadOptions) -> LoadOptions {
+    LoadOptions {
+        device: Device::Cpu,
+        dtype: match options.dtype {
+            quantized @ Dtype::Blocks(_) => quantized,
+            _ => Dtype::F32,
+        },
+        train: options.train,
+    }
+}
+
 impl Pair {
-    fn new(miniature: &Miniature, options: &LoadOptions) -> Result<Self> {
-        let reference = LoadOptions {
-            device: Device::Cpu,
-            dtype: match options.dtype {
-                quantized @ Dtype::Blocks(_) => quantized,
-                _ => Dtype::F32,
-            },
-            train: options.train,
-        };
+    fn new(miniature: &Miniature, reference: &LoadOptions, options: &LoadOptions) -> Result<Self> {
         Ok(Self {
-            cpu: Side::new(miniature, &reference)?,
+            reference: Side::new(miniature, reference)?,
             gpu: Side::new(miniature, options)?,
             // Quantized weights have other kernels for passes of more than 256 rows.
             training_prompt: match options.dtype {
@@ -179,7 +212,7 @@ impl Pair {
 
     /// Returns the largest relative error among the vectors that `compute` gives on both devices.
     fn compare(&mut self, compute: impl Fn(&mut Side) -> Result<Vec<Vec<f32>>>) -> Result<f32> {
-        let (expected, found) = (compute(&mut self.cpu)?, compute(&mut self.gpu)?);
+        let (expected, found) = (compute(&mut self.reference)?, compute(&mut self.gpu)?);
         let errors = expected
             .iter()
             .zip(&found)
@@ -204,7 +237,7 @@ impl Pair {
 
     /// Verifies two draft tokens of each sequence, rejects the second, and decodes on from there.
     fn speculative_decoding(&mut self) -> Result<f32> {
-        if !self.cpu.cache.supports_prefix_caching() {
+        if !self.reference.cache.supports_prefix_caching() {
             return Ok(0.0);
         }
         self.compare(|side| {
@@ -255,7 +288,7 @@ impl Pair {
         // Each completion gets a copy of its prompt's last KV page. An error in that copy only
         // stands out if the page holds the whole prompt.
         for prompt in [PAGE - 1, self.training_prompt] {
-            let expected = self.cpu.forward(prompt, &options)?;
+            let expected = self.reference.forward(prompt, &options)?;
             let found = self.gpu.forward(prompt, &options)?;
             errors.extend(expected.iter().zip(found).map(|(a, b)| a - b));
         }

@@ -17,10 +17,13 @@ use tina_model_files::{Dtype, ModelConfig, ModelError, Result, weights::blocks::
 use tracing::{info, warn};
 
 pub use self::checks::CheckResult;
-use self::{checks::Check, miniature::Miniature};
+use self::{
+    checks::{Check, Reference},
+    miniature::Miniature,
+};
 use crate::{
     Device, Gpu, LoadOptions,
-    cuda::{CudaModel, GRAPH, GpuSwitches},
+    cuda::{CudaModel, GRAPH, GpuSwitches, driver::Target},
 };
 
 /// The outcome of a self-test that the GPU has passed, possibly after falling back.
@@ -58,8 +61,8 @@ pub(crate) fn pass_self_test(
 /// Compares the GPU of `options` with the CPU, on a small random model that is built like `config`.
 /// The backward pass is only tested if `options.train` is set.
 ///
-/// After a mismatch, the GPU switches from precompiled kernels to PTX, and then from CUDA graphs to
-/// plain launches. It stays that way, and [`Gpu::warnings`] says so.
+/// After a mismatch, the GPU switches from Hopper's kernels to the portable ones, from precompiled
+/// kernels to PTX, and then from CUDA graphs to plain launches. It stays that way, and [`Gpu::warnings`] says so.
 ///
 /// # Errors
 /// Fails if no fallback agrees with the CPU, or if a kernel faults. The error names the kernel.
@@ -127,7 +130,12 @@ fn pass_checks(
     let mut results = Vec::new();
     let mut remaining = suites.iter();
     while let Some(suite) = remaining.next() {
-        results.extend(checks::run(gpu, &suite.miniature, options, &suite.checks)?);
+        let run = |reference| checks::run(gpu, reference, &suite.miniature, options, &suite.checks);
+        results.extend(run(Reference::Cpu)?);
+        if gpu.target() == Target::Hopper && results.iter().all(CheckResult::has_passed) {
+            let twins = run(Reference::PortableKernels)?;
+            results.extend(twins.into_iter().filter(|check| !check.has_passed()));
+        }
         let Some(failed) = results.last().filter(|check| !check.has_passed()) else {
             continue;
         };
@@ -151,6 +159,9 @@ fn pass_checks(
 /// Makes the GPU use the next more conservative way to run kernels, and describes that way. Returns
 /// `None` if there is none left that could fix `failed`.
 fn fall_back(gpu: &Arc<Gpu>, failed: &CheckResult) -> Result<Option<&'static str>> {
+    if let Some(fallback) = gpu.fall_back_to_portable() {
+        return Ok(Some(fallback));
+    }
     if let Some(fallback) = gpu.fall_back_to_ptx()? {
         return Ok(Some(fallback));
     }

@@ -96,7 +96,13 @@ fn locate(
         (&[LoraModule::O], Part::Mlp),
     ];
     for (muted, part) in trials {
-        let repeated = checks::run(gpu, &suite.miniature.without(muted)?, options, checks)?;
+        let repeated = checks::run(
+            gpu,
+            failed.reference,
+            &suite.miniature.without(muted)?,
+            options,
+            checks,
+        )?;
         match repeated.last() {
             // NaN times zero is still NaN, so no part can be switched off.
             Some(check) if check.error.is_nan() => {

@@ -1,0 +1,16 @@
+//! The paged KV cache of one layer, as the kernels see it.
+
+kernel_structs! {
+    KvCache in "kv_cache.cuh" {
+        pages: u64, page_tables: u64, positions: u64, max_pages: i32, heads: i32, kv_heads: i32, window: i32,
+    }
+}
+
+/// The size of an attention launch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AttentionShape {
+    pub(crate) rows: usize,
+    pub(crate) head_dim: usize,
+    /// The number of keys that the rows attend to, in all.
+    pub(crate) attended: usize,
+}

@@ -1,0 +1,185 @@
+//! Paged attention on a GPU, with a flash attention kernel for prefill and a split-KV kernel for
+//! decoding.
+
+use tina_model_files::Result;
+
+use crate::{
+    attention::Attention,
+    cuda::{
+        CudaLayer,
+        driver::address,
+        ops::{
+            attention_output::{AttentionEpilogue, MergeAttentionSplits, OutputGate},
+            copy::CopyPartialPages,
+            decode_attention::{DecodeAttention, SplitPartials},
+            flash_attention::{FlashAttention, FlashAttentionArgs},
+            kv_cache::{AttentionShape, KvCache},
+            linear_input::LinearInput,
+            rope::{RopeAndCache, RopeArgs},
+        },
+        passes::forward::CudaPass,
+        weights::QKV,
+    },
+};
+
+impl CudaPass<'_> {
+    /// Applies RoPE and attention to the output of the QKV projection, and writes the input of
+    /// `o_proj`.
+    pub(crate) fn attention(
+        &self,
+        attention: &Attention,
+        layer: &CudaLayer,
+        out: LinearInput,
+    ) -> Result<()> {
+        let config = self.config;
+        let (query_heads, kv_heads, head_dim) = (config.heads, config.kv_heads, config.head_dim);
+        let (gpu, at, rows) = (self.gpu, &self.step.at, self.step.rows);
+        let cache = KvCache {
+            pages: self.pages[0] + attention.index as u64 * self.pages[1],
+            page_tables: at.tables,
+            positions: at.positions,
+            max_pages: self.step.max_pages as i32,
+            heads: query_heads as i32,
+            kv_heads: kv_heads as i32,
+            window: i32::try_from(attention.window).unwrap_or(i32::MAX),
+        };
+        let (gate, prefill_rows) = (self.gate(layer, attention), rows - self.step.decoding);
+        let mut rope = self.rope_args(layer, attention);
+        // A draft token attends to other rows of its pass, so their keys must be stored beforehand.
+        let stored = if self.step.has_drafts {
+            rows
+        } else {
+            prefill_rows
+        };
+        if stored > 0 {
+            rope.rows = stored as i32;
+            RopeAndCache {
+                qkv: at.qkv,
+                rope,
+                q: at.q,
+                cache,
+            }
+            .launch(gpu, head_dim)?;
+        }
+        if prefill_rows > 0 {
+            if self.step.page_copies > 0 {
+                CopyPartialPages {
+                    cache,
+                    copies: at.page_copies,
+                    head_dim: head_dim as i32,
+                }
+                .launch(gpu, self.step.page_copies)?;
+            }
+            self.prefill_attention(&cache, &gate, out.part(0..prefill_rows))?;
+        }
+        if prefill_rows < rows {
+            self.decode_attention(
+                &rope,
+                cache,
+                &gate.skip(prefill_rows),
+                out.part(prefill_rows..rows),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Computes attention for the prefill rows. A tile of tokens shares each key that is loaded.
+    fn prefill_attention(
+        &self,
+        cache: &KvCache,
+        gate: &OutputGate,
+        out: LinearInput,
+    ) -> Result<()> {
+        let (at, head_dim) = (&self.step.at, self.config.head_dim);
+        let args = FlashAttentionArgs {
+            q: at.q,
+            tiles: at.tiles,
+            out: at.ungated,
+            lse: at.lse,
+            stride: out.in_features + out.lora_cols,
+        };
+        let shape = AttentionShape {
+            rows: out.rows as usize,
+            head_dim,
+            attended: self.attended.prefill,
+        };
+        FlashAttention {
+            args,
+            cache: *cache,
+        }
+        .launch(self.gpu, shape, self.step.tiles)?;
+        AttentionEpilogue {
+            positions: at.positions,
+            src: at.ungated,
+            gate: *gate,
+            out,
+        }
+        .launch(self.gpu)
+    }
+
+    /// Computes attention for the decode rows. Each sequence's keys are split across many thread
+    /// blocks.
+    fn decode_attention(
+        &self,
+        rope: &RopeArgs,
+        mut cache: KvCache,
+        gate: &OutputGate,
+        out: LinearInput,
+    ) -> Result<()> {
+        let (at, rows, head_dim) = (&self.step.at, self.step.decoding, self.config.head_dim);
+        let before = self.step.rows - rows;
+        cache.positions += (before * size_of::<[i32; 2]>()) as u64;
+        let qkv = at.qkv + (before * gate.stride as usize * size_of::<f32>()) as u64;
+        let partials = SplitPartials {
+            out: at.split_outputs,
+            softmax: at.split_softmax,
+            splits: self.step.splits as i32,
+            window: cache.window,
+        };
+        let shape = AttentionShape {
+            rows,
+            head_dim,
+            attended: self.attended.decoding,
+        };
+        DecodeAttention {
+            qkv,
+            rope: *rope,
+            cache,
+            partials,
+            stores_keys: i32::from(!self.step.has_drafts),
+        }
+        .launch(self.gpu, shape)?;
+        MergeAttentionSplits {
+            partials,
+            positions: cache.positions,
+            gate: *gate,
+            out,
+        }
+        .launch(self.gpu, shape)
+    }
+
+    /// Describes the attention output gate (Qwen3.5). Its address is null if the layer has none.
+    pub(crate) fn gate(&self, layer: &CudaLayer, attention: &Attention) -> OutputGate {
+        OutputGate {
+            x: if attention.gated { self.step.at.qkv } else { 0 },
+            stride: layer.linears[QKV].out_features as i32,
+            head_dim: self.config.head_dim as i32,
+        }
+    }
+
+    /// Builds the kernel arguments for a layer's QKV bias, QK-norm and RoPE.
+    pub(crate) fn rope_args(&self, layer: &CudaLayer, attention: &Attention) -> RopeArgs {
+        RopeArgs {
+            bias: address(&layer.bias),
+            q_norm: address(&layer.q_norm),
+            k_norm: address(&layer.k_norm),
+            q_cos_sin: self.step.at.rope.queries(attention.rotation),
+            k_cos_sin: self.step.at.rope.keys(attention.rotation),
+            kv: self.step.at.kv,
+            eps: self.config.rms_eps,
+            rows: self.step.rows as i32,
+            rotary_pairs: self.step.at.rope.rotary_pairs as i32,
+            gated: i32::from(attention.gated),
+        }
+    }
+}

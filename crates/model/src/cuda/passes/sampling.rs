@@ -1,0 +1,119 @@
+//! Sampling passes on a GPU, which mix prefill chunks with decoding sequences. Decode-only passes are
+//! captured as CUDA graphs.
+
+use std::sync::{Arc, Weak};
+
+use tina_model_files::Result;
+
+use super::{
+    forward::{Attended, CudaPass},
+    token_sampling::{self, PassOutput},
+    workspace::Step,
+};
+use crate::{
+    adapter::Adapter,
+    cuda::{
+        CudaAdapter, CudaModel, CudaPages, Gpu, GpuState, RowRequest, Weights,
+        ops::matmul::OutputMode,
+    },
+    kernels::attention::Span,
+    lock,
+};
+
+pub(crate) struct PassRows<'a> {
+    pub(crate) tokens: &'a [u32],
+    /// The indices of the rows for which logits are computed.
+    pub(crate) wanted: &'a [usize],
+    /// For each of the last `requests.len()` rows in `wanted`, whether to sample a token or compute
+    /// a given token's log-prob.
+    pub(crate) requests: &'a [RowRequest],
+    /// The address of each sequence's state, if the model has recurrent layers.
+    pub(crate) states: &'a [u64],
+    /// The number of sequences at the end of the pass that decode although they may have several
+    /// rows, which are draft tokens.
+    pub(crate) drafting: usize,
+}
+
+impl CudaModel {
+    /// Runs all layers on the tokens of `spans`, and passes the output to `take`.
+    pub(crate) fn run<T>(
+        &self,
+        pages: &CudaPages,
+        spans: &[Span<'_>],
+        rows: &PassRows<'_>,
+        adapter: Option<&Adapter>,
+        take: impl FnOnce(&PassOutput<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let adapter = adapter
+            .map(|a| crate::cuda::prepare_adapter(&self.gpu, a, &self.config))
+            .transpose()?;
+        let state = &mut *lock(&self.state);
+        let gpu = &*self.gpu;
+        if let Some(adapter) = &adapter {
+            state.load_adapter(gpu, adapter)?;
+        }
+        let lora_cols = adapter.as_ref().map_or(0, |adapter| adapter.widest());
+        state.matmuls.clear_plans_if_full();
+        let step = state.work.step(self, pages, spans, rows, lora_cols)?;
+        let mut pass = CudaPass {
+            gpu,
+            config: &self.config,
+            pages: [pages.layer(0), pages.layer(1) - pages.layer(0)],
+            adapter: adapter.as_deref(),
+            step,
+            attended: Attended::in_spans(spans, step.rows - step.decoding),
+            dropout: None,
+            matmuls: &mut state.matmuls,
+            // Using one kernel for any number of rows keeps sampling batch-invariant.
+            max_fused_dequant_rows: usize::MAX,
+        };
+        let weights = &state.weights;
+        if step.decoding == step.rows {
+            let key = (step, pages.layer(0), adapter.is_some());
+            state.graphs.run([gpu, &state.capture_gpu], key, |gpu| {
+                pass.gpu = gpu;
+                pass.run(weights)
+            })?;
+        } else {
+            pass.run(weights)?;
+        }
+        let at = [step.at.requests, step.at.logits, step.at.sampled];
+        token_sampling::resample_constrained(gpu, rows, at, self.config.vocab_size)?;
+        take(&state.work.output(self.config.vocab_size)?)
+    }
+}
+
+impl GpuState {
+    /// Fuses an adapter into the frozen weights, unless it is already the current one.
+    pub(crate) fn load_adapter(&mut self, gpu: &Gpu, adapter: &Arc<CudaAdapter>) -> Result<()> {
+        if self.adapter.as_ptr() != Arc::as_ptr(adapter) {
+            self.adapter = Weak::new();
+            self.graphs.clear();
+            adapter.load_adapter(gpu, &mut self.weights.layers)?;
+            let layers = &self.weights.layers;
+            self.matmuls.reserve(gpu, layers, adapter.widest())?;
+            self.adapter = Arc::downgrade(adapter);
+        }
+        Ok(())
+    }
+}
+
+impl CudaPass<'_> {
+    /// Launches the whole pass, from the embedding look-up to token sampling.
+    fn run(&mut self, weights: &Weights) -> Result<()> {
+        let (Step { wanted, at, .. }, output) = (self.step, weights.output());
+        self.embed(&weights.embedding)?;
+        for layer in &weights.layers {
+            self.layer(layer)?;
+        }
+        let rows = self.matmul_input(wanted, weights.embedding.in_features, (0, 0));
+        self.norm((at.h, at.wanted), &weights.norm, rows)?;
+        self.matmul(output, wanted, 0, [at.x, 0, at.logits], OutputMode::F32)?;
+        token_sampling::launch(
+            self.gpu,
+            wanted,
+            [at.requests, at.sampled],
+            output.out_features,
+        )
+    }
+}

@@ -1,0 +1,21 @@
+// Made by .ci/kernels.
+[
+    Module { name: "activation", text: include_str!("activation.ptx") },
+    Module { name: "add_gradients", text: include_str!("add_gradients.ptx") },
+    Module { name: "attention_backward", text: include_str!("attention_backward.ptx") },
+    Module { name: "attention_output", text: include_str!("attention_output.ptx") },
+    Module { name: "copy", text: include_str!("copy.ptx") },
+    Module { name: "decode_attention", text: include_str!("decode_attention.ptx") },
+    Module { name: "delta_net", text: include_str!("delta_net.ptx") },
+    Module { name: "delta_net_backward", text: include_str!("delta_net_backward.ptx") },
+    Module { name: "embedding", text: include_str!("embedding.ptx") },
+    Module { name: "flash_attention", text: include_str!("flash_attention.ptx") },
+    Module { name: "logprobs", text: include_str!("logprobs.ptx") },
+    Module { name: "lora_backward", text: include_str!("lora_backward.ptx") },
+    Module { name: "quantized_matmul", text: include_str!("quantized_matmul.ptx") },
+    Module { name: "rms_norm", text: include_str!("rms_norm.ptx") },
+    Module { name: "rope", text: include_str!("rope.ptx") },
+    Module { name: "sampling", text: include_str!("sampling.ptx") },
+    Module { name: "short_conv", text: include_str!("short_conv.ptx") },
+    Module { name: "top_k", text: include_str!("top_k.ptx") },
+]

@@ -1,0 +1,3 @@
+// Made by .ci/kernels.
+[
+]
