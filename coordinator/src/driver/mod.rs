@@ -86,7 +86,6 @@ pub(crate) fn drive(
 ) -> BoxFuture<'static, Result<RunSummary, CoordinatorError>> {
     // The future is boxed so that it is compiled once here, not in every caller.
     Box::pin(async move {
-        plan::check_caller(&prepared)?;
         let longest = plan::longest_sequence(&prepared)?;
         let prefixes = prompt_prefixes(&prepared.config, &prepared.text)?;
         let keep_workers = prepared.keeps_workers();

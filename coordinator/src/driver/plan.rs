@@ -4,20 +4,17 @@
 use std::{sync::Arc, time::Duration};
 
 use tina_base::digest::sha256;
-use tina_config::{MAX_STOPS, RunConfig, RunLimit};
+use tina_config::{RunConfig, RunLimit};
 use tina_data::Prompt;
-use tina_grammar::ReasoningBlock;
 use tina_model::{ADAPTER_WEIGHTS, LoraConfig, ModelConfig, shared_prefix_len};
+use tina_prepare::{SequenceError, SequenceUse, check_sequences};
 use tina_proto::v1;
-use tina_reply::ReplyStart;
 use tina_results::Comparison;
 use tina_results::statistics::mean;
-use tina_reward::RewardKind;
-use tina_run::{EndReason, folder::RunFolder, journal::ResumeState, sampling::sampling_params};
+use tina_run::{EndReason, folder::RunFolder, journal::ResumeState};
 use tina_scheduler::{LocalWorker, RunSchedule, SchedulerPlan};
-use tina_scoring::NeedsCaller;
 
-use super::{PreparedRun, suites};
+use super::PreparedRun;
 use crate::services::Limits;
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
@@ -35,42 +32,11 @@ const TYPICAL_PROMPTS: usize = 16;
 /// How late a second missed heartbeat may be before a worker counts as unresponsive.
 const HEARTBEAT_SLACK: Duration = Duration::from_millis(250);
 
-/// A config value that doesn't fit the model, the dataset or the way in which the run was started.
+/// A config value that doesn't fit the model, the dataset or the run's past.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    #[error(
-        "sampling.stop_token_ids: token id {id} is outside the model's vocabulary of {vocabulary} tokens"
-    )]
-    UnknownStopToken { id: u32, vocabulary: usize },
-    #[error(
-        "sampling.stop_token_ids: there are {0} stop tokens, including the model's own; the maximum is {MAX_STOPS}"
-    )]
-    TooManyStopTokens(usize),
-    #[error(
-        "data.require_reasoning: constrained decoding doesn't let this model reason, because <think> isn't \
-         one of its tokens; end the chat template's generation prompt with <think>, or set this key to false"
-    )]
-    ReasoningForbidden,
-    #[error(
-        "constrained decoding doesn't work with this model's tokenizer; remove the constraint from the config"
-    )]
-    CannotConstrain(#[source] tina_model::ModelError),
-    #[error("environment.max_tokens: is more than the model's context of {context} tokens")]
-    EpisodeTooLong { context: usize },
-    #[error(
-        "sampling.max_tokens: the longest prompt ({prompt} tokens) and a completion of {completion} tokens exceed the \
-         model's context of {context} tokens; lower this value, or skip long prompts with \
-         data.max_prompt_tokens"
-    )]
-    SequenceTooLong {
-        prompt: usize,
-        completion: u32,
-        context: usize,
-    },
-    #[error("eval.suites: {0}")]
-    Suites(#[from] suites::SuitePlanError),
-    #[error("reward: {0}")]
-    NoCaller(#[from] NeedsCaller),
+    #[error(transparent)]
+    Sequence(#[from] SequenceError),
     #[error(
         "{key}: the run has already reached this limit, at step {step} after {hours:.2} hours; set it higher to \
          continue"
@@ -82,83 +48,18 @@ pub enum PlanError {
     },
 }
 
-/// Whether a list of choices or a schema excludes the reasoning without which no answer counts. A
-/// regular expression may spell out the tags itself.
-fn constraint_forbids_reasoning(prepared: &PreparedRun) -> bool {
-    let config = &prepared.config;
-    let is_constrained = !config.sampling.choices.is_empty() || config.sampling.schema.is_some();
-    if !is_constrained || config.has_environment() {
-        return false;
-    }
-    prepared.data.train().next().is_some_and(|prompt| {
-        let block = ReasoningBlock::after(&prompt.tokens, &prepared.text.tokenizer);
-        let format = prepared.text.tokenizer.reply_format();
-        ReplyStart::after(&prompt.text, format, config.reasoning_mode()) == ReplyStart::Required
-            && matches!(block, Ok(None))
-    })
-}
-
 /// Returns the run's maximum sequence length in tokens. Fails early on settings that the workers
 /// and the learner would only reject after loading the model.
 pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, PlanError> {
-    let config = &prepared.config;
-    let text = &prepared.text;
-    let vocabulary = text.config.vocab_size;
-    let positions = text.config.max_positions;
-
-    let stops = sampling_params(config, &text.stop_token_ids).stop_token_ids;
-    if let Some(id) = stops.iter().find(|&&id| id as usize >= vocabulary) {
-        return Err(PlanError::UnknownStopToken {
-            id: *id,
-            vocabulary,
-        });
-    }
-    if stops.len() > MAX_STOPS {
-        return Err(PlanError::TooManyStopTokens(stops.len()));
-    }
-    if constraint_forbids_reasoning(prepared) {
-        return Err(PlanError::ReasoningForbidden);
-    }
-    if !config.grammar().is_empty() || config.data.form_field.is_some() {
-        text.tokenizer
-            .token_bytes()
-            .map_err(PlanError::CannotConstrain)?;
-    }
-
-    let of_suites = suites::longest_sequence(prepared)?;
-    if config.has_environment() {
-        let longest = config.environment.max_tokens;
-        if longest as usize > positions {
-            return Err(PlanError::EpisodeTooLong { context: positions });
-        }
-        return Ok(longest);
-    }
-    if let Some(longest) = prepared.caller_episode_tokens() {
-        return Ok(longest.min(u32::try_from(positions).unwrap_or(u32::MAX)));
-    }
-
-    let prompt = prepared.data.longest_prompt();
-    let completion = config.max_completion_tokens();
-    let longest = prompt.saturating_add(completion as usize);
-    match u32::try_from(longest) {
-        Ok(tokens) if longest <= positions => Ok(tokens.max(of_suites)),
-        _ => Err(PlanError::SequenceTooLong {
-            prompt,
-            completion,
-            context: positions,
-        }),
-    }
-}
-
-/// Refuses rewards that are Python functions, unless their script is driving the run.
-pub(super) fn check_caller(prepared: &PreparedRun) -> Result<(), PlanError> {
-    let mut rewards = prepared.config.reward.iter();
-    match rewards.find(|reward| matches!(reward.kind, RewardKind::Caller(_))) {
-        Some(reward) if prepared.caller().is_none() => Err(PlanError::NoCaller(NeedsCaller {
-            reward: reward.name.clone(),
-        })),
-        _ => Ok(()),
-    }
+    let usage = match prepared.caller() {
+        Some(caller) => SequenceUse::Caller {
+            episode_tokens: caller.options.episode_tokens,
+        },
+        None if prepared.trains() => SequenceUse::Training,
+        None => SequenceUse::Evaluation,
+    };
+    let (config, text) = (&prepared.config, &prepared.text);
+    Ok(check_sequences(config, text, &prepared.data, usage)?)
 }
 
 /// Refuses to resume a run that has already reached its time or cost limit.

@@ -2,70 +2,10 @@
 //! ones, so the scheduler and the journal treat all of them alike.
 
 use tina_base::RoundId;
-use tina_config::MAX_PROMPTS;
 use tina_data::Dataset;
 use tina_run::journal::{Journal, JournalError, JournalWrite, ResumeState};
 
 use super::PreparedRun;
-
-#[derive(Debug, thiserror::Error)]
-pub enum SuitePlanError {
-    #[error(
-        "the longest prompt of {name} ({prompt} tokens) and a completion of {completion} tokens exceed the model's \
-         context of {context} tokens; lower eval.max_tokens, or remove the suite"
-    )]
-    TooLong {
-        name: String,
-        prompt: usize,
-        completion: u32,
-        context: usize,
-    },
-    #[error(
-        "an evaluation would have {0} prompts, and the maximum is {MAX_PROMPTS}; use smaller files"
-    )]
-    TooManyPrompts(usize),
-    #[error(
-        "a script evaluates only its own eval_dataset; remove this key, and use `tina eval RUN --suite`"
-    )]
-    WithCaller,
-}
-
-/// Checks that the run can sample its suites, and returns the tokens of their longest sequence.
-pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, SuitePlanError> {
-    let suites = prepared.data.suites();
-    if suites.is_empty() {
-        return Ok(0);
-    }
-    if prepared.caller().is_some() {
-        return Err(SuitePlanError::WithCaller);
-    }
-    if prepared.eval_groups() > MAX_PROMPTS as usize {
-        return Err(SuitePlanError::TooManyPrompts(prepared.eval_groups()));
-    }
-    // An environment's tasks aren't prompts, and its episodes have their own limit.
-    if prepared.config.has_environment() {
-        return Ok(0);
-    }
-
-    let completion = prepared.config.eval_max_tokens();
-    let context = prepared.text.config.max_positions;
-    let mut longest = 0;
-    for suite in suites {
-        let lengths = suite.prompts.iter().map(|prompt| prompt.tokens.len());
-        let prompt = lengths.max().unwrap_or(0);
-        longest = longest.max(prompt + completion as usize);
-        if longest > context {
-            let name = suite.name.clone();
-            return Err(SuitePlanError::TooLong {
-                name,
-                prompt,
-                completion,
-                context,
-            });
-        }
-    }
-    Ok(longest as u32)
-}
 
 /// Discards the completions of an interrupted evaluation if its prompts have changed, because their group
 /// numbers now stand for other examples.

@@ -58,6 +58,22 @@ impl Dtype {
                 .to_owned(),
         ))
     }
+
+    /// Returns the dtype in which Tina's own CUDA kernels hold the weights.
+    ///
+    /// # Errors
+    /// Fails if they don't compute in this dtype.
+    pub fn for_gpu(self) -> Result<Self> {
+        self.check_native()?;
+        match self {
+            Self::F32 | Self::F16 | Self::W8A8 => Err(ModelError::Unsupported(format!(
+                "the GPU backend computes in bf16, not in {}: set `model.dtype` to \"auto\"",
+                self.as_str()
+            ))),
+            Self::Auto | Self::Bf16 => Ok(Self::Bf16),
+            Self::Blocks(_) => Ok(self),
+        }
+    }
 }
 
 tina_config_schema::by_name!(Dtype, Dtype::NAMED.map(|(dtype, _)| dtype), Dtype::as_str);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tina_base::device::{DeviceName, Hardware};
-use tina_model_files::{ModelConfig, ModelError, OpenedModel, Result, weights::Weights};
+use tina_model_files::{Dtype, ModelConfig, ModelError, OpenedModel, Result, weights::Weights};
 
 use crate::{
     Adapter, Decoder, Gpu, GpuMemory, GpuUnavailable, LoadOptions, backend::Backend, cpu, cuda,
@@ -63,6 +63,18 @@ impl Device {
             DeviceName::Cpu => config.check_native(),
             DeviceName::Cuda(_) => cuda::CudaModel::check(config),
             DeviceName::Torch(_) => Ok(()),
+        }
+    }
+
+    /// Checks that a device's backend computes in `dtype`, without opening the device.
+    ///
+    /// # Errors
+    /// The error says which dtype to use.
+    pub fn check_dtype(name: DeviceName, dtype: Dtype) -> Result<()> {
+        match name {
+            DeviceName::Cpu => dtype.check_native(),
+            DeviceName::Cuda(_) => dtype.for_gpu().map(drop),
+            DeviceName::Torch(_) => torch::check_dtype(dtype),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use tina_config::{Derived, RunConfig};
 use tina_data::Dataset;
-use tina_model::{LoraConfig, TextModel};
+use tina_model::{ChatMessage, LoraConfig, TextModel};
 use tina_reply::ReplyStart;
 
 /// The best learning rate measured for a model with hidden size [`MEASURED_WIDTH`] and LoRA alpha
@@ -83,6 +83,16 @@ fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
         (COMPLETION_TO_PROMPT_RATIO * prompt).clamp(*ANSWER_TOKENS.start(), *ANSWER_TOKENS.end())
     };
     usual.min(context.saturating_sub(prompt)).max(1) as u32
+}
+
+/// Returns the highest default of `sampling.max_tokens` that a dataset can lead to. `model` must have
+/// the run's chat template.
+pub(crate) fn max_tokens_without_dataset(config: &RunConfig, model: &TextModel) -> u32 {
+    let template = model.chat.as_ref();
+    let prompt = template.and_then(|chat| chat.render(&[ChatMessage::user("?")], true).ok());
+    let thinks = starts_with_reasoning(config, model, &prompt.unwrap_or_default());
+    let long_prompt = ANSWER_TOKENS.end() / COMPLETION_TO_PROMPT_RATIO;
+    max_tokens(thinks, long_prompt, model.config.max_positions)
 }
 
 /// Detects a reasoning model with thinking enabled.

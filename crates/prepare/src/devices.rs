@@ -7,10 +7,13 @@ use tina_base::device::DeviceName;
 use tina_config::{AdapterTransport, RunConfig};
 use tina_model::{
     BackendNeeds, Device, DeviceUnavailable, Dtype, FallbackError, FallbackReason, ModelConfig,
-    ModelError, ModelSource, TorchFallback,
+    ModelError, ModelSource, TorchFallback, TorchObstacle,
 };
 
-use super::exclusive::{self, ExclusiveGpuError};
+use super::{
+    exclusive::{self, ExclusiveGpuError},
+    obstacles::lacks_model,
+};
 
 /// A device of the config that can't run a local process.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +36,7 @@ pub enum DeviceError {
     UnsupportedDtype {
         key: String,
         device: DeviceName,
+        dtype: Dtype,
         source: Box<ModelError>,
     },
     #[error("model.source: {0}")]
@@ -41,6 +45,29 @@ pub enum DeviceError {
     UnsupportedTeacher(#[source] ModelError),
     #[error(transparent)]
     Exclusive(#[from] ExclusiveGpuError),
+}
+
+impl DeviceError {
+    /// Whether the same config could start on another machine.
+    pub(crate) fn depends_on_machine(&self) -> bool {
+        match self {
+            Self::Unavailable { .. } | Self::Exclusive(_) => true,
+            Self::NoBackend { source, .. } => {
+                matches!(source.reason, FallbackReason::Card(_))
+                    || matches!(source.obstacle, TorchObstacle::Unavailable(_))
+            }
+            // A GPU that isn't here may be an older one, on which `cuda:N` uses PyTorch.
+            Self::UnsupportedDtype { device, dtype, .. } => {
+                Device::check_dtype(device.with_torch(), *dtype).is_ok()
+                    && device.native_gpu().is_some()
+                    && Device::check(*device).is_err()
+            }
+            Self::UnsupportedTeacher(ModelError::Unsupported(_)) | Self::UnsupportedModel(_) => {
+                false
+            }
+            Self::UnsupportedTeacher(error) => lacks_model(error),
+        }
+    }
 }
 
 /// Suggests what to use instead of an unavailable device, one line for each way.
@@ -102,16 +129,12 @@ struct Place {
 
 impl Place {
     fn check_dtype(&self, dtype: Dtype) -> Result<(), DeviceError> {
-        if let DeviceName::Torch(_) = self.device {
-            return Ok(());
-        }
-        dtype
-            .check_native()
-            .map_err(|source| DeviceError::UnsupportedDtype {
-                key: self.key.clone(),
-                device: self.device,
-                source: Box::new(source),
-            })
+        Device::check_dtype(self.device, dtype).map_err(|source| DeviceError::UnsupportedDtype {
+            key: self.key.clone(),
+            device: self.device,
+            dtype,
+            source: Box::new(source),
+        })
     }
 }
 

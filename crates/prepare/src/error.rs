@@ -5,10 +5,12 @@ use tina_config::{ConfigError, RunConfig};
 use tina_data::DataError;
 use tina_model::ModelError;
 use tina_run::{folder::FolderError, journal::JournalError, open::RunError};
+use tina_scoring::{TestCheckError, readiness::NotReady};
 use tokio::task::JoinError;
 
 use crate::{
-    ChangedModel, DeviceError, OverwriteError, TeacherError, UnusableAdapter, fork::ForkError,
+    ChangedModel, DeviceError, OverwriteError, SequenceError, TeacherError, UnusableAdapter,
+    fork::ForkError,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +32,12 @@ pub enum PrepareError {
     Device(#[from] DeviceError),
     #[error(transparent)]
     Teacher(#[from] TeacherError),
+    #[error(transparent)]
+    Sequence(#[from] SequenceError),
+    #[error(transparent)]
+    Rewards(#[from] NotReady),
+    #[error(transparent)]
+    Tests(#[from] TestCheckError),
     #[error(transparent)]
     Adapter(#[from] UnusableAdapter),
     #[error(transparent)]

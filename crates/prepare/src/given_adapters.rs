@@ -26,6 +26,10 @@ impl UnusableAdapter {
             source: Box::new(source),
         }
     }
+
+    pub(crate) fn is_missing(&self) -> bool {
+        !self.path.exists()
+    }
 }
 
 /// The learner must be on this machine, because the paths are those of its machine.

@@ -2,13 +2,14 @@
 //! samples or starts a process of the run, so commands use it without a coordinator.
 //!
 //! - [`StartOptions`] has the steps of preparing a training run, and [`preflight()`] makes their checks
-//!   without starting.
+//!   without starting. [`Inspection`] makes them for a config that may be meant for another machine, and
+//!   [`Obstacles`] collects what this one lacks.
 //! - `config_file` loads and validates the config, and `derive` fills in defaults from the model.
 //! - `devices` checks the GPUs and chooses their backends, and `weight_type` selects a quantization for
 //!   small GPUs. `exclusive` refuses several processes on a GPU that allows one.
 //! - `inputs` loads the tokenizer and the dataset, `describe` tells the user about them, and `sft` chooses
 //!   the examples of SFT steps. `teacher` and `given_adapters` validate the other models and adapters
-//!   that a config names.
+//!   that a config names, and `sequences` checks its lengths and constraints against the model.
 //! - [`initial_policy`] finds the stored results of the policy that the run starts from.
 //! - [`fork`] checks a run that starts from a step of another, and [`replay`] that the steps since its
 //!   checkpoint can be trained again. `history` continues the record of a run's settings, and
@@ -25,11 +26,14 @@ mod given_adapters;
 mod history;
 pub mod initial_policy;
 mod inputs;
+mod inspection;
+mod obstacles;
 mod overwrite;
 mod preflight;
 #[cfg(test)]
 mod recipes;
 pub mod replay;
+mod sequences;
 mod sft;
 mod start;
 mod stopping;
@@ -45,8 +49,11 @@ pub use self::{
     given_adapters::UnusableAdapter,
     history::{RunHistory, earlier_steps},
     inputs::{ChangedModel, EarlierStart, Inputs},
+    inspection::{Inspection, PromptLengths},
+    obstacles::Obstacles,
     overwrite::OverwriteError,
     preflight::{Input, InputDigests, Preflight, changed_programs, preflight},
+    sequences::{SequenceError, SequenceUse, check_sequences, longest_sequence},
     sft::sft_examples,
     start::StartOptions,
     stopping::run_unless_stopped,

@@ -18,7 +18,7 @@ use tina_run::{
 use tina_scoring::ProgramDigests;
 
 use crate::{
-    LocalDevices, PrepareError,
+    LocalDevices, PrepareError, SequenceUse, check_sequences,
     derive::{derive_defaults, settle_steps},
     describe_data, given_adapters,
     initial_policy::{InitialAdapter, InitialPolicy, stored_rates},
@@ -143,6 +143,7 @@ pub fn preflight(config: RunConfig) -> Result<Preflight, PrepareError> {
         &fallbacks,
     );
     describe_data(&config, &data, drop)?;
+    check_sequences(&config, &text, &data, SequenceUse::Training)?;
     record.check_resumed_inputs(&run_dir)?;
     if let Some(recorded) = &earlier.model_digest {
         check_weights(&config, recorded)?;

@@ -45,6 +45,11 @@ pub enum TeacherError {
     NoChatTemplate,
     #[error("teacher.system_prompt: {0}")]
     SystemPrompt(#[source] ModelError),
+    #[error(
+        "sequences can have {tokens} tokens, but the teacher's context length is {context}; lower \
+         sampling.max_tokens, or shorten teacher.system_prompt"
+    )]
+    Context { tokens: usize, context: usize },
 }
 
 /// Rejects a teacher whose vocabulary or stop tokens differ from the policy's. A teacher with a
@@ -57,9 +62,32 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), TeacherE
         return Ok(());
     };
 
+    check_teacher_model(text, &open(source)?)
+}
+
+fn open(source: &str) -> Result<TextModel, TeacherError> {
     let source: ModelSource = source.parse().map_err(TeacherError::Model)?;
-    let teacher = tina_model::open_text(&source).map_err(TeacherError::Model)?;
-    check_teacher_model(text, &teacher)
+    tina_model::open_text(&source).map_err(TeacherError::Model)
+}
+
+/// Checks that a local teacher can read a sequence of `longest` tokens after its own system prompt.
+pub(crate) fn check_context(
+    config: &RunConfig,
+    text: &TextModel,
+    longest: usize,
+) -> Result<(), TeacherError> {
+    let tokens = longest + prompt_prefixes(config, text)?.teacher.len();
+    if !config.has_teacher() || config.teacher.url.is_some() {
+        return Ok(());
+    }
+    let context = match &config.teacher.source {
+        Some(source) => open(source)?.config.max_positions,
+        None => text.config.max_positions,
+    };
+    if tokens > context {
+        return Err(TeacherError::Context { tokens, context });
+    }
+    Ok(())
 }
 
 /// Checks that a teacher's model can score the tokens of the policy, whose model is `text`.

@@ -93,18 +93,23 @@ pub(crate) fn supports(dtype: Dtype) -> bool {
     matches!(dtype, Dtype::Auto | Dtype::F32 | Dtype::Bf16 | Dtype::F16)
 }
 
+pub(crate) fn check_dtype(dtype: Dtype) -> Result<()> {
+    if supports(dtype) {
+        return Ok(());
+    }
+    Err(ModelError::Unsupported(format!(
+        "the PyTorch backend computes in f32, bf16 or f16, not in {}: set `model.dtype` to \"auto\"",
+        dtype.as_str()
+    )))
+}
+
 pub(crate) fn load(
     hardware: Hardware,
     config: &ModelConfig,
     weights: &dyn Weights,
     options: &LoadOptions,
 ) -> Result<Box<dyn Backend>> {
-    if !supports(options.dtype) {
-        return Err(ModelError::Unsupported(format!(
-            "the PyTorch backend computes in f32, bf16 or f16, not in {}: set `model.dtype` to \"auto\"",
-            options.dtype.as_str()
-        )));
-    }
+    check_dtype(options.dtype)?;
     let Some(folder) = weights.folder() else {
         return Err(ModelError::Unsupported(
             "the PyTorch backend doesn't read GGUF files: use the model's original repository (hf:ORG/NAME)".to_owned(),
