@@ -1,8 +1,8 @@
-//! Tests the warnings of `tina check` on settings that are valid.
+//! Tests what `tina check` refuses, and its warnings on settings that are valid.
 
 use std::fs;
 
-use crate::fixtures::Bench;
+use crate::fixtures::{Bench, FOR_GPUS};
 
 const K1_IN_THE_LOSS: [&str; 3] = [
     "--set=run.name=r",
@@ -132,7 +132,7 @@ fn formats_are_compared_with_the_models_tokens_and_own_template() {
         (THINKS, CHATML, REQUIRED, ""),
         (CHATML, CHATML, REQUIRED, "without think tags"),
         (CHATML, THINKS, "", "ends with <think>"),
-        (CHATML, THINKS, "sft.steps=1", ""),
+        (CHATML, THINKS, "sft.steps=1 sampling.max_tokens=20", ""),
         (BRACKETS, THINKS, "", "ends with <think>"),
         (BRACKETS, BRACKETS, FORMAT, "with [/THINK]"),
         (THINKS, THINKING_OFF, FORMAT, "turns thinking off"),
@@ -178,4 +178,76 @@ fn the_error_for_a_list_of_tables_shows_its_syntax() {
         let ended = bench.run(&["check", "run.toml", "--set=run.name=a", "--set", set]);
         assert!(ended.stderr.contains(remedy), "{}", ended.stderr);
     }
+}
+
+fn last_error(stderr: &str) -> &str {
+    stderr.rsplit_once("error: ").expect(stderr).1
+}
+
+#[test]
+fn check_refuses_what_up_refuses_with_the_same_error() {
+    let bench = Bench::new();
+    fs::write(bench.path("bad.jsonl"), "{\"other\": 1}\n").unwrap();
+    for (sets, words) in [
+        ("sampling.max_tokens=4000", "sampling.max_tokens: a prompt"),
+        ("sampling.max_tokens=250", "the longest prompt ("),
+        ("eval.max_tokens=250", "eval.max_tokens: the longest"),
+        ("sampling.stop_token_ids=[9999]", "vocabulary"),
+        ("data.source=bad.jsonl", "bad.jsonl"),
+        ("data.held_out=24", "nothing is left to train on"),
+        ("sampling.choices=['a']", "constrained decoding"),
+        ("sft.steps=1 sampling.max_tokens=1", "the SFT target"),
+        ("lora.init_from=model", "lora.init_from"),
+        (
+            "model.dtype=w8a8 learner.device=cuda:0",
+            "learner.device is cuda:0",
+        ),
+        (
+            "sampling.max_tokens=240 teacher.system_prompt=Think_long_and_hard_first.",
+            "the teacher's context",
+        ),
+    ] {
+        if sets.contains("cuda") {
+            if !cfg!(target_os = "linux") {
+                continue;
+            }
+            bench.write_model(FOR_GPUS);
+        }
+        let options = Vec::from_iter(sets.split(' ').flat_map(|set| ["--set", set]));
+        let check = bench.run(&[&["check", "run.toml", "--set=run.name=r"], &options[..]].concat());
+        let up = bench.up("r", &options).finish();
+        assert_eq!([check.status, up.status], [Some(1); 2], "{sets}");
+        assert!(check.stderr.contains(words), "{}", check.stderr);
+        assert_eq!(last_error(&check.stderr), last_error(&up.stderr));
+    }
+}
+
+#[test]
+fn what_only_this_machine_lacks_is_a_warning_and_hides_no_mistake() {
+    let bench = Bench::new();
+    bench.copy("model", "no-weights");
+    fs::remove_file(bench.path("no-weights/model.safetensors")).unwrap();
+    for (set, name) in [
+        ("model.source=no-weights", "model.safetensors"),
+        ("data.source=absent.jsonl", "absent.jsonl"),
+        ("data.source=shards/*.jsonl", "shards"),
+        ("data.chat_template=absent.jinja", "absent.jinja"),
+        ("eval.suites=['absent.jsonl']", "absent"),
+        ("lora.init_from=absent", "lora.init_from"),
+        ("teacher.source=absent", "teacher.source"),
+        ("reward=[{kind='python',path='absent.py'}]", "absent.py"),
+        ("learner.device=cuda:7", "cuda:7"),
+    ] {
+        let check = ["check", "run.toml", "--set=run.name=r", "--set", set];
+        let json = bench.run(&[&check[..], &["--json"]].concat()).summary();
+        let obstacles = json["obstacles"].as_array().unwrap();
+        assert!(
+            json["obstacles"][0].to_string().contains(name),
+            "{obstacles:?}"
+        );
+
+        let too_long = bench.run(&[&check[..], &["--set=sampling.max_tokens=4000"]].concat());
+        assert_eq!(too_long.status, Some(1), "{set}: {}", too_long.stderr);
+    }
+    assert!(!bench.path("runs").exists());
 }

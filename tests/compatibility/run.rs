@@ -12,7 +12,7 @@ use serde_json::Value;
 use tina_proto::v1::Phase;
 
 use super::{interface::Interface, server::Server};
-use crate::fixtures::{Bench, PATIENCE, tina};
+use crate::fixtures::{Bench, FOR_GPUS, PATIENCE, tina};
 
 const TEXTS: &str = r#"
 {"text": "say 1"}
@@ -112,6 +112,25 @@ fn answers_about_a_run_stay() {
     check_without_run(commands);
 }
 
+/// Records the fields for a run that fits, for one that doesn't, and for a GPU whose speed is unknown.
+fn check_gpu_estimates(interface: &mut Interface) {
+    let bench = Bench::new();
+    bench.write_model(FOR_GPUS);
+    let large = "--set=lora.rank=4096 --set=learner.micro_batch_tokens=1000000";
+    for options in [
+        "--gpu=L4 --cards=2 --set=cost.usd_per_hour=1",
+        "--gpu=L4",
+        &format!("--gpu=4060 {large}"),
+        "--gpu=12GB",
+    ] {
+        let command = format!("check run.toml --json --set=run.name=r {options}");
+        let ended = bench.run(&Vec::from_iter(command.split(' ')));
+        let mut checked: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
+        checked["config"].as_object_mut().unwrap().clear();
+        interface.add_fields("tina check --json", &checked);
+    }
+}
+
 /// Checks the commands that work without an existing training run.
 fn check_without_run(mut commands: Commands<'_>) {
     let bench = commands.bench;
@@ -125,6 +144,7 @@ fn check_without_run(mut commands: Commands<'_>) {
         .summary();
     checked["config"].as_object_mut().unwrap().clear();
     commands.interface.add_fields("tina check --json", &checked);
+    check_gpu_estimates(&mut commands.interface);
 
     let small = "--model=model --set=sampling.max_tokens=8 --set=learner.lr=2e-2";
     let doctor = tina()

@@ -106,9 +106,7 @@ fn the_disk_estimate_is_close_to_the_size_of_the_runs_folder() {
 
 #[test]
 fn a_run_that_outgrows_the_disk_gets_a_warning() {
-    let keys = sets(
-        "run.name=r run.steps=1000000 run.keep_every=1 lora.rank=4096 sampling.max_tokens=100000",
-    );
+    let keys = sets("run.name=r run.steps=1000000 run.keep_every=1 lora.rank=4096");
     let check = Bench::new().run(&[&["check", "run.toml"], &keys[..]].concat());
     assert_eq!(check.status, Some(0), "{}", check.stderr);
     assert!(

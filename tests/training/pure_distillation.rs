@@ -75,7 +75,7 @@ fn assert_has(text: &str, parts: &[&str]) {
 fn one_completion_is_refused_where_groups_are_compared() {
     let bench = bench_with_answers(24);
     assert_has(
-        &output(&bench, "check run.toml", 0),
+        &output(&bench, "check run.toml --set data.source=absent.jsonl", 0),
         &["skips if no row has a reference answer"],
     );
     let group_size = "algorithm.completions_per_prompt: must be 2 or more";

@@ -25,8 +25,10 @@ const BF16: usize = 2;
 pub struct GpuPlan {
     /// The memory that is always allocated: the driver, the model, adapters and sampling buffers.
     pub fixed: usize,
-    /// The KV cache size of the longest sequence.
+    /// The KV cache size of the longest sequence that is trained on.
     pub sequence: usize,
+    /// The KV cache size of the longest sequence that is sampled, which may be that of an evaluation.
+    longest_sample: usize,
     /// The number of processes on the GPU. A learner rank and a worker may share a process.
     pub processes: usize,
     /// The number of workers on the GPU.
@@ -35,6 +37,10 @@ pub struct GpuPlan {
     pub slots: usize,
     /// The memory of the learner's largest micro-batch, if the learner is on this GPU.
     learning: Option<StepMemory>,
+    /// The size of one copy of the model.
+    weights: usize,
+    /// The memory beside the weights within which the learner keeps activations.
+    learning_limit: usize,
     /// The shape of the largest micro-batch.
     shape: PassShape,
     /// The memory of a teacher's forward pass, which is freed before the policy's passes.
@@ -81,16 +87,20 @@ impl GpuPlan {
         let sampling = gpu_sampling_bytes(model, lora, workload.slots, longest);
         // A teacher's adapter is assumed to have the size of the policy's.
         let frozen = usize::from(workload.trains) * workload.frozen_adapters * BF16 * parameters;
+        let sequence = BF16 * longest * model.kv_elements_per_token();
         Ok(Self {
             fixed: workload.processes * (CONTEXT + pass.weights)
                 + workload.workers * sampling
                 + ADAPTERS * parameters
                 + frozen,
-            sequence: BF16 * longest * model.kv_elements_per_token(),
+            sequence,
+            longest_sample: sequence,
             processes: workload.processes,
             workers: workload.workers,
             slots: workload.slots,
             learning,
+            weights: pass.weights,
+            learning_limit: usize::MAX,
             shape,
             teacher_pass: 0,
             is_synchronous: workload.is_synchronous,
@@ -108,10 +118,25 @@ impl GpuPlan {
         Ok(self)
     }
 
+    /// Makes room for sampling a sequence of `tokens` that isn't trained on.
+    #[must_use]
+    pub fn with_evaluation(mut self, model: &ModelConfig, tokens: usize) -> Self {
+        let sequence = BF16 * tokens * model.kv_elements_per_token();
+        self.longest_sample = self.longest_sample.max(sequence);
+        self
+    }
+
+    /// Makes the learner checkpoint activations to stay within `bytes`, which include its weights.
+    #[must_use]
+    pub fn with_learner_limit(mut self, bytes: usize) -> Self {
+        self.learning_limit = bytes.saturating_sub(self.weights);
+        self
+    }
+
     /// Returns the smallest GPU memory on which the run fits, with one sequence sampled at a time
     /// and activation checkpointing in every layer.
     pub fn min_gpu_bytes(&self) -> usize {
-        let sampling = self.workers * self.sequence;
+        let sampling = self.workers * self.longest_sample;
         let learning = self.learning(0);
         let more = if self.is_synchronous {
             sampling.max(learning)
@@ -135,7 +160,7 @@ impl GpuPlan {
             // checkpointing.
             Some(_) if !self.is_synchronous => {
                 let spare = room.saturating_sub(self.learning(0));
-                (spare / 2).max(spare.min(self.workers * self.sequence))
+                (spare / 2).max(spare.min(self.workers * self.longest_sample))
             }
             _ => room,
         };
@@ -145,12 +170,7 @@ impl GpuPlan {
     /// Returns how many maximum-length sequences a worker can sample concurrently on a GPU of
     /// `total` bytes.
     pub fn sequences(&self, total: usize) -> usize {
-        self.sequences_in_cache(self.kv_bytes(total))
-    }
-
-    /// Like [`Self::sequences`], for a KV cache of `bytes`.
-    pub fn sequences_in_cache(&self, bytes: usize) -> usize {
-        (bytes / self.sequence.max(1)).min(self.slots)
+        (self.kv_bytes(total) / self.sequence.max(1)).min(self.slots)
     }
 
     /// Returns the fraction of layers that need no activation checkpointing in the largest
@@ -161,7 +181,7 @@ impl GpuPlan {
         } else {
             self.workers * self.kv_bytes(total)
         };
-        let room = self.room(total).saturating_sub(others);
+        let room = self.learning_room(total, others);
         let learning = self.learning.as_ref()?;
         Some(learning.layers_kept(Some(room)) as f64 / learning.pass.layers.max(1) as f64)
     }
@@ -170,7 +190,7 @@ impl GpuPlan {
     /// learner keeps as many activations as the free memory holds.
     pub fn peak(&self, total: usize, kv_cache: usize) -> PeakMemory {
         let during_update = if self.is_synchronous { 0 } else { kv_cache };
-        let room = self.room(total).saturating_sub(during_update);
+        let room = self.learning_room(total, during_update);
         let training = self
             .learning
             .map_or(0, |step| self.learning(step.layers_kept(Some(room))));
@@ -187,6 +207,12 @@ impl GpuPlan {
     fn learning(&self, kept: usize) -> usize {
         self.learning
             .map_or(0, |learning| learning.peak(kept).max(self.teacher_pass))
+    }
+
+    /// Returns the memory for a training pass, while the KV caches hold `kv_cache` bytes.
+    fn learning_room(&self, total: usize, kv_cache: usize) -> usize {
+        let room = self.room(total).saturating_sub(kv_cache);
+        room.min(self.learning_limit)
     }
 
     /// Returns the usable memory after `fixed` on a GPU of `total` bytes. 3/64 is reserved, because

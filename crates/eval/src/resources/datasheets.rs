@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use serde::{Serialize, Serializer};
 use tina_model::GpuSpeed;
 
 #[derive(Clone, Copy, Debug)]
@@ -14,8 +15,8 @@ pub struct GpuKind {
 }
 
 /// Each row has the name, memory in GB, bandwidth in TB/s, and dense bf16 TFLOP/s with f32
-/// accumulation.
-const KINDS: [(&str, f64, f64, f64); 19] = [
+/// accumulation. A name without its form factor means the SXM module.
+const KINDS: [(&str, f64, f64, f64); 21] = [
     ("RTX 3070", 8.0, 0.448, 40.6),
     ("RTX 4060", 8.0, 0.272, 30.2),
     ("RTX 5060", 8.0, 0.448, 38.4),
@@ -32,9 +33,11 @@ const KINDS: [(&str, f64, f64, f64); 19] = [
     ("RTX 5090", 32.0, 1.792, 209.5),
     ("A6000", 48.0, 0.768, 154.8),
     ("L40S", 48.0, 0.864, 362.0),
-    ("A100", 80.0, 2.039, 312.0),
-    ("H100", 80.0, 3.35, 989.0),
-    ("H200", 141.0, 4.8, 989.0),
+    ("A100 PCIe", 80.0, 1.935, 312.0),
+    ("A100 SXM", 80.0, 2.039, 312.0),
+    ("H100 PCIe", 80.0, 2.0, 756.0),
+    ("H100 SXM", 80.0, 3.35, 989.0),
+    ("H200 SXM", 141.0, 4.8, 989.0),
 ];
 
 /// A text is neither the name of a known GPU nor a memory size.
@@ -53,13 +56,28 @@ impl GpuKind {
     }
 }
 
+impl Serialize for GpuKind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let fields = serde_json::json!({
+            "name": self.name,
+            "memory_bytes": self.memory as u64,
+            "bytes_per_second": self.speed.map(|speed| speed.bandwidth),
+            "flops_per_second": self.speed.map(|speed| speed.flops),
+        });
+        fields.serialize(serializer)
+    }
+}
+
 impl FromStr for GpuKind {
     type Err = UnknownGpu;
 
     /// Parses `RTX 3060`, `rtx3060`, `3060` or a size such as `12GB`.
     fn from_str(text: &str) -> Result<Self, UnknownGpu> {
         let wanted = short(text);
-        let known = KINDS.into_iter().find(|kind| short(kind.0) == wanted);
+        let known = KINDS.into_iter().find(|kind| {
+            let name = short(kind.0);
+            name == wanted || name.strip_suffix("sxm") == Some(&wanted)
+        });
         if let Some((name, memory, bandwidth, flops)) = known {
             return Ok(Self {
                 name: Some(name),
@@ -89,6 +107,18 @@ fn short(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_without_a_form_factor_means_sxm() {
+        for (text, name) in [
+            ("H100", "H100 SXM"),
+            ("h100 sxm", "H100 SXM"),
+            ("NVIDIA H100 PCIe", "H100 PCIe"),
+            ("a100", "A100 SXM"),
+        ] {
+            assert_eq!(text.parse::<GpuKind>().unwrap().name, Some(name));
+        }
+    }
 
     #[test]
     fn cards_are_known_by_name_and_by_size() {

@@ -8,7 +8,7 @@ use tina_results::words;
 
 use super::forecast::AssumedLengths;
 
-/// The steps that are assumed if they depend on the dataset, which `tina check` doesn't read.
+/// The steps that are assumed if they depend on a dataset that isn't on this machine.
 const ASSUMED_STEPS: u64 = 1000;
 /// The journal stores a token's id, and about four characters of text.
 const PROMPT_TOKEN_BYTES: f64 = 8.0;
@@ -61,8 +61,8 @@ impl DiskUse {
     }
 
     /// Describes the estimate as TOML comments.
-    pub fn describe(&self, config: &RunConfig) -> String {
-        let mut text = format!(
+    pub fn describe(&self) -> String {
+        format!(
             "# Disk: about {} at the peak: adapters {}, checkpoints {}, journal and logs {}.\n\
              # This assumes {}, --prompt-tokens {} and --completion-tokens {}, and excludes downloads.",
             size(self.total()),
@@ -72,14 +72,19 @@ impl DiskUse {
             words::steps(self.steps),
             self.lengths.prompt,
             self.lengths.completion,
-        );
+        )
+    }
+
+    /// Says, as TOML comments, what the estimate assumes if the dataset couldn't be read.
+    pub fn caveats_without_dataset(config: &RunConfig) -> String {
+        let mut text = String::new();
         if steps_depend_on_dataset(config) {
             text +=
-                "\n# `tina data` shows the steps of data.epochs; give them with --set run.steps=N.";
+                "# `tina data` shows the steps of data.epochs; give them with --set run.steps=N.\n";
         }
         if !config.can_measure("") && config.eval_examples() > 0 {
-            text += "\n# It includes evaluations, which the run skips if no row has a reference answer. \
-                     `tina data` shows that; leave them out with --set eval.examples=0.";
+            text += "# It includes evaluations, which the run skips if no row has a reference answer. \
+                     `tina data` shows that; leave them out with --set eval.examples=0.\n";
         }
         text
     }

@@ -1,5 +1,6 @@
-//! Estimates whether a run fits in GPU memory, and suggests config changes if it doesn't.
+//! Estimates whether a run fits in GPU memory.
 
+use serde::Serialize;
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_model::{
@@ -13,13 +14,6 @@ use tina_results::forecast::{Cluster, LogNormal};
 
 use super::forecast::{AssumedLengths, GpuForecast, kv_bytes_per_token};
 
-/// Common GPU memory sizes, in GB.
-const SIZES: [f64; 9] = [6.0, 8.0, 12.0, 16.0, 24.0, 32.0, 48.0, 80.0, 141.0];
-/// The shortest completion length, in tokens, that is suggested to make a run fit in memory.
-const MIN_COMPLETION_TOKENS: usize = 128;
-/// The LoRA rank that is suggested if the adapter and its gradients take too much memory.
-const SMALL_RANK: u32 = 8;
-
 /// A run's config together with the architectures of its models.
 #[derive(Clone)]
 pub struct GpuRun {
@@ -27,9 +21,31 @@ pub struct GpuRun {
     pub model: ModelConfig,
     /// The teacher model for distillation, if the learner loads one.
     pub(super) teacher: Option<ModelConfig>,
+    /// The longest prompt and completion of training, which memory is planned for.
     pub lengths: AssumedLengths,
+    /// The prompt length that the time is estimated for.
+    pub mean_prompt: usize,
     /// The completion lengths that the time is estimated for.
     pub distribution: LogNormal,
+}
+
+/// How the learner and the rollout workers on one GPU fit in its memory.
+#[derive(Serialize)]
+pub struct DeviceFit {
+    pub device: String,
+    pub fits: bool,
+    /// The smallest memory in which they fit.
+    pub min_bytes: usize,
+    /// The following are `None` if they don't fit, or if the GPU lacks the role that they describe.
+    pub peak_bytes: Option<usize>,
+    /// The weights, the adapters and the sampling buffers.
+    pub fixed_bytes: Option<usize>,
+    pub training_bytes: Option<usize>,
+    pub kv_cache_bytes: Option<usize>,
+    /// The number of completions of the full length that the KV caches have room for.
+    pub kv_cache_completions: Option<usize>,
+    /// The fraction of layers with activation checkpointing, in the largest micro-batch.
+    pub checkpointed_share: Option<f64>,
 }
 
 /// Returns the GPUs on which a run uses Tina's own kernels, without duplicates.
@@ -55,6 +71,7 @@ impl GpuRun {
         lengths: AssumedLengths,
         distribution: LogNormal,
     ) -> Result<Self, ModelError> {
+        config.model.dtype.for_gpu()?;
         let model = read_architecture(&config.model.source)?;
         let teacher = config.teacher_on(config.learner.device);
         let teacher = teacher.map(read_architecture).transpose()?;
@@ -63,18 +80,36 @@ impl GpuRun {
             model,
             teacher,
             lengths,
+            mean_prompt: lengths.prompt,
             distribution,
         })
     }
 
-    /// Resolves `model.dtype = "auto"` for GPUs with `total` bytes. If no dtype fits, the smallest
-    /// quantization is used.
+    pub fn teacher(&self) -> Option<&ModelConfig> {
+        self.teacher.as_ref()
+    }
+
+    /// Moves the roles that are on the CPU to the first GPU.
+    #[must_use]
+    pub fn on_gpus(&self) -> Self {
+        let on_gpu = |device: DeviceName| DeviceName::Cuda(device.native_gpu().unwrap_or(0));
+        let mut run = self.clone();
+        run.config.learner.device = on_gpu(run.config.learner.device);
+        for worker in &mut run.config.rollout.workers {
+            worker.device = on_gpu(worker.device);
+        }
+        run
+    }
+
+    /// Resolves `model.dtype = "auto"` as a run does on GPUs with `total` bytes. If no dtype fits, the
+    /// smallest quantization is used.
     pub fn with_resolved_dtype(&self, total: usize) -> Self {
         let mut run = self.clone();
         if run.config.model.dtype == Dtype::Auto {
             let devices = gpus(&self.config);
             let gpus: Vec<_> = devices.iter().map(|device| (*device, total)).collect();
-            let widest = widest_that_fits(&self.config, &self.model, self.longest(), &gpus);
+            let longest = self.lengths.prompt + self.lengths.completion;
+            let widest = widest_that_fits(&self.config, &self.model, longest, &gpus);
             run.config.model.dtype = widest.unwrap_or(Dtype::Blocks(BlockFormat::Q4_0));
         }
         run
@@ -99,18 +134,36 @@ impl GpuRun {
         Ok(run)
     }
 
-    /// Returns the maximum sequence length: the prompt plus the completion.
+    /// Returns the tokens of the longest sequence that is trained on.
     pub(super) fn longest(&self) -> usize {
+        if self.config.has_environment() {
+            return self.config.environment.max_tokens as usize;
+        }
         self.lengths.prompt + self.lengths.completion
+    }
+
+    /// Returns the tokens of the longest sequence that is sampled, which may be that of an evaluation.
+    pub(super) fn longest_sample(&self) -> usize {
+        let config = &self.config;
+        let evaluates = config.eval_examples() > 0 || !config.eval.suites.is_empty();
+        if config.has_environment() || !evaluates {
+            return self.longest();
+        }
+        self.longest()
+            .max(self.lengths.prompt + config.eval_max_tokens() as usize)
     }
 
     /// Returns the memory plan of the learner and workers on a device.
     pub(super) fn plan(&self, device: DeviceName) -> Result<GpuPlan, ModelError> {
-        let plan = GpuPlan::new(
+        let mut plan = GpuPlan::new(
             &self.config.gpu_workload(device),
             &self.model,
             self.longest(),
-        )?;
+        )?
+        .with_evaluation(&self.model, self.longest_sample());
+        if let Some(megabytes) = self.config.learner.memory_mb {
+            plan = plan.with_learner_limit(megabytes as usize * 1_000_000);
+        }
         match &self.teacher {
             Some(teacher) if self.config.teacher_on(device).is_some() => {
                 plan.with_model(teacher, self.config.model.dtype)
@@ -168,121 +221,45 @@ impl GpuRun {
     fn kv_bytes(&self, plan: &GpuPlan, total: usize) -> usize {
         let planned = plan.kv_bytes(total);
         match self.config.rollout.kv_memory_mb {
-            Some(mebibytes) => planned.min((mebibytes as usize) << 20),
+            // A sequence that runs alone may exceed the limit.
+            Some(mebibytes) => planned.min(plan.sequence.max((mebibytes as usize) << 20)),
             None => planned,
         }
     }
 
-    /// Describes how the learner and rollout workers on `device` fit in `total` bytes of GPU
-    /// memory, or which config changes would make them fit.
-    pub fn describe_fit(&self, device: DeviceName, total: f64) -> Result<String, ModelError> {
-        let bytes = total as usize;
-        let run = self.with_resolved_dtype(bytes);
-        let plan = run.plan(device)?;
-        if plan.min_gpu_bytes() <= bytes {
-            return Ok(format!("fits: {}", run.fits(&plan, bytes)));
+    /// Whether the run fits if each of its GPUs has `total` bytes.
+    pub fn fits(&self, total: usize) -> Result<bool, ModelError> {
+        for device in gpus(&self.config) {
+            if self.plan(device)?.min_gpu_bytes() > total {
+                return Ok(false);
+            }
         }
-        let help = match run.remedy(device, bytes)? {
-            Some(keys) => format!("fits with {keys}"),
-            None => "use a smaller model".to_owned(),
-        };
-        let (least_gb, total_gb) = (plan.min_gpu_bytes() as f64 / 1e9, total / 1e9);
-        Ok(format!(
-            "doesn't fit: it needs at least {least_gb:.1} GB and has {total_gb:.1}; {help}"
-        ))
+        Ok(true)
     }
 
-    /// Finds config changes that make the learner and rollout workers on `device` fit in `total`
-    /// bytes. Shortening completions is the last resort.
-    fn remedy(&self, device: DeviceName, total: usize) -> Result<Option<String>, ModelError> {
-        // The savings are cumulative: each is applied on top of the previous ones.
-        let savings: [fn(&mut Self); 5] = [
-            |_| {},
-            |run| {
-                let tokens = run.config.micro_batch_tokens().min(run.longest() as u32);
-                run.config.learner.micro_batch_tokens = Some(tokens);
+    /// Estimates the memory use of `device`, if it has `total` bytes.
+    pub fn fit(&self, device: DeviceName, total: usize) -> Result<DeviceFit, ModelError> {
+        let plan = self.plan(device)?;
+        let peak = self.peak_memory(device, total)?;
+        let fits = peak.is_some();
+        let samples = fits && plan.workers > 0;
+        let cached = plan.workers * (self.kv_bytes(&plan, total) / plan.sequence.max(1));
+        let kept = if fits { plan.layers_kept(total) } else { None };
+        Ok(DeviceFit {
+            device: device.to_string(),
+            fits,
+            min_bytes: plan.min_gpu_bytes(),
+            peak_bytes: peak.map(|peak| peak.total),
+            fixed_bytes: peak.map(|peak| peak.fixed),
+            training_bytes: kept.and(peak).map(|peak| peak.training),
+            kv_cache_bytes: if samples {
+                peak.map(|peak| peak.kv_cache)
+            } else {
+                None
             },
-            |run| run.config.rollout.share_model = true,
-            |run| run.config.algorithm.max_staleness = 0,
-            |run| run.config.lora.rank = run.config.lora.rank.min(SMALL_RANK),
-        ];
-
-        let mut tokens = self.lengths.completion;
-        loop {
-            for dtype in [self.config.model.dtype, Dtype::Blocks(BlockFormat::Q4_0)] {
-                let mut run = self.clone();
-                run.config.model.dtype = dtype;
-                run.lengths.completion = tokens;
-                for save in savings {
-                    save(&mut run);
-                    if run.plan(device)?.min_gpu_bytes() <= total {
-                        return Ok(Some(self.changes_to(&run)));
-                    }
-                }
-            }
-            tokens /= 2;
-            if tokens < MIN_COMPLETION_TOKENS {
-                return Ok(None);
-            }
-        }
-    }
-
-    /// Returns the `--set` arguments that change this run's config into the config of `other`.
-    fn changes_to(&self, other: &Self) -> String {
-        let keys = |run: &Self| {
-            let config = &run.config;
-            [
-                format!("model.dtype={}", config.model.dtype.as_str()),
-                format!("learner.micro_batch_tokens={}", config.micro_batch_tokens()),
-                format!("rollout.share_model={}", config.rollout.share_model),
-                format!("algorithm.max_staleness={}", config.algorithm.max_staleness),
-                format!("lora.rank={}", config.lora.rank),
-                format!("sampling.max_tokens={}", run.lengths.completion),
-            ]
-        };
-        let own = keys(self);
-        let changed = keys(other).into_iter().filter(|key| !own.contains(key));
-        let arguments: Vec<String> = changed.map(|key| format!("--set {key}")).collect();
-        arguments.join(" ")
-    }
-
-    /// Describes how the learner and rollout workers on `device` fit in each common GPU memory
-    /// size, one line per size. The list ends at the first size where memory neither limits the
-    /// decode batch nor requires activation checkpointing.
-    pub fn table(&self, device: DeviceName) -> Result<String, ModelError> {
-        let least = self.with_resolved_dtype(0).plan(device)?.min_gpu_bytes() as f64;
-        let mut lines = format!("{device} needs at least {:.1} GB:", least / 1e9);
-        for gb in SIZES.into_iter().filter(|gb| gb * 1e9 >= least) {
-            let bytes = (gb * 1e9) as usize;
-            let run = self.with_resolved_dtype(bytes);
-            let plan = run.plan(device)?;
-            lines += &format!("\n  {gb:>3} GB  {}", run.fits(&plan, bytes));
-            if plan.sequences(bytes) >= plan.slots
-                && plan.layers_kept(bytes).is_none_or(|n| n >= 1.0)
-            {
-                break;
-            }
-        }
-        Ok(lines)
-    }
-
-    fn fits(&self, plan: &GpuPlan, total: usize) -> String {
-        let dtype = self.config.model.dtype.as_str();
-        let mut parts = vec![format!("weights in {dtype}")];
-        if plan.workers > 0 {
-            parts.push(format!(
-                "KV cache for {} of {} full-length completions at a time",
-                plan.sequences_in_cache(self.kv_bytes(plan, total)),
-                plan.slots
-            ));
-        }
-        if let Some(share) = plan.layers_kept(total) {
-            parts.push(match (100.0 * share).round() {
-                100.0 => "no activation checkpointing".to_owned(),
-                kept => format!("activation checkpointing in {} % of layers", 100.0 - kept),
-            });
-        }
-        parts.join(", ")
+            kv_cache_completions: samples.then_some(cached),
+            checkpointed_share: kept.map(|kept| 1.0 - kept),
+        })
     }
 }
 
@@ -321,6 +298,7 @@ pub(super) mod tests {
             model: ModelConfig::from_hf_json(&json.to_string()).unwrap(),
             teacher: None,
             lengths,
+            mean_prompt: lengths.prompt,
         }
     }
 
@@ -367,27 +345,37 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_run_fits_with_the_suggested_keys() {
-        for (staleness, tokens, gb) in [(2, 2048, 8.0), (0, 16_384, 8.0), (1, 32_768, 12.0)] {
-            let mut sets = vec![
-                "model.dtype=bf16".to_owned(),
-                format!("algorithm.max_staleness={staleness}"),
-                format!("rollout.share_model={}", staleness == 0),
-                format!("sampling.max_tokens={tokens}"),
-            ];
-            let describe = |sets: &[String]| {
-                run(sets)
-                    .describe_fit(DeviceName::Cuda(0), gb * 1e9)
-                    .unwrap()
-            };
-            let refused = describe(&sets);
-            assert!(refused.starts_with("doesn't fit"), "{refused}");
-            let (_, keys) = refused.split_once("fits with").unwrap();
-            let keys = keys.split("--set").skip(1);
-            sets.extend(keys.map(|key| key.trim().to_owned()));
-            assert!(describe(&sets).starts_with("fits"), "{refused}");
-        }
-        let tiny = run(&[]).describe_fit(DeviceName::Cuda(0), 1.5e9).unwrap();
-        assert!(tiny.ends_with("use a smaller model"), "{tiny}");
+    fn a_long_evaluation_needs_a_kv_cache_but_no_activations() {
+        let min_bytes = |sets: &[&str]| {
+            let fit = paper(sets).fit(DeviceName::Cuda(0), 0).unwrap();
+            fit.min_bytes
+        };
+        let short = min_bytes(&[]);
+        // The evaluation's KV cache is now larger than a training pass, and each token adds to it.
+        let [long, longer] =
+            ["eval.max_tokens=200000", "eval.max_tokens=261000"].map(|set| min_bytes(&[set]));
+        assert!(long > short);
+        assert_eq!(longer - long, 64_000 * 28_672);
+        assert_eq!(
+            min_bytes(&["eval.max_tokens=200000", "eval.examples=0"]),
+            short
+        );
+    }
+
+    #[test]
+    fn the_configs_own_memory_limits_are_followed() {
+        let fit = |sets: &[&str]| {
+            paper(sets)
+                .fit(DeviceName::Cuda(0), 80_000_000_000)
+                .unwrap()
+        };
+        assert_eq!(fit(&[]).checkpointed_share, Some(0.0));
+        let limited = fit(&["learner.memory_mb=9000"]);
+        assert!(limited.checkpointed_share > Some(0.5));
+        assert!(limited.training_bytes < Some(6_000_000_000));
+
+        let cramped = fit(&["rollout.kv_memory_mb=1"]);
+        assert_eq!(cramped.kv_cache_completions, Some(1));
+        assert_eq!(cramped.kv_cache_bytes, Some(3784 * 28_672));
     }
 }

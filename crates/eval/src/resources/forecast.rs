@@ -39,7 +39,7 @@ pub fn assumed_distribution(config: &RunConfig, median: Option<usize>) -> LogNor
     LogNormal {
         median,
         sigma: LENGTH_SIGMA,
-        limit: limit.max(median),
+        limit,
     }
 }
 
@@ -66,7 +66,7 @@ impl GpuForecast {
         let config = &run.config;
         let completions_per_prompt = f64::from(config.algorithm.completions_per_prompt);
         let completions = f64::from(config.algorithm.prompts_per_step) * completions_per_prompt;
-        let prompt = run.lengths.prompt as f64;
+        let prompt = run.mean_prompt as f64;
         let lengths = forecast::Lengths::from_distribution(run.distribution, prompt, completions);
 
         let lora = LoraConfig::from(&config.lora);

@@ -1,24 +1,42 @@
 //! Compares the ways to place the learner and the workers on a number of equal GPUs, with and without
 //! staleness.
 
+use serde::{Serialize, Serializer};
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_model::{GpuSpeed, ModelError};
-use tina_results::{
-    advice::notes::percent,
-    forecast::{Candidate, Layout, OFF_POLICY_CAVEAT, cheapest, fastest},
-};
+use tina_results::forecast::{Candidate, Layout, cheapest, fastest};
 
 use super::fit::{GpuRun, gpus};
 
-const NAME_WIDTH: usize = 53;
-
 pub struct LayoutComparison {
+    pub cards: u32,
     layouts: Vec<Layout>,
     /// The layouts that fit in memory.
     candidates: Vec<Candidate>,
     /// The config that the user gave.
     given: RunConfig,
+}
+
+#[derive(Serialize)]
+pub struct LayoutRow {
+    pub name: String,
+    pub staleness: u64,
+    /// This is `None` if the layout doesn't fit in memory.
+    pub time: Option<LayoutTime>,
+}
+
+#[derive(Serialize)]
+pub struct LayoutTime {
+    /// The arguments that lead from the given config to this layout, quoted for a shell.
+    pub arguments: String,
+    /// With `model.dtype = "auto"`, a layout that needs more memory may get quantized weights.
+    pub dtype: &'static str,
+    pub sampling_seconds: f64,
+    pub training_seconds: f64,
+    pub step_seconds: f64,
+    pub gpu_hours: f64,
+    pub is_limited_by_kv_cache: bool,
 }
 
 /// Returns `cards` GPUs. Those of the config come first, so that no role moves without need.
@@ -59,86 +77,66 @@ impl LayoutComparison {
             }
         }
         Ok(Self {
+            cards,
             layouts,
             candidates,
             given: run.config.clone(),
         })
     }
 
-    pub fn to_text(&self) -> String {
-        let head = ["SAMPLING", "TRAINING", "STEP", "GPU HOURS"];
-        let mut lines = vec![row("LAYOUT", head.map(str::to_owned))];
-        lines.extend(self.layouts.iter().map(|&layout| self.row_of(layout)));
-        lines.extend(self.advice());
-        lines.join("\n")
+    pub fn rows(&self) -> Vec<LayoutRow> {
+        Vec::from_iter(self.layouts.iter().map(|&layout| self.row(layout)))
     }
 
-    fn row_of(&self, layout: Layout) -> String {
-        let name = layout.to_string();
-        let Some(candidate) = self.candidates.iter().find(|one| one.layout == layout) else {
-            return format!("{name:<NAME_WIDTH$}  doesn't fit in memory");
-        };
+    pub fn fastest(&self) -> Option<LayoutRow> {
+        Some(self.row(fastest(&self.candidates)?.layout))
+    }
+
+    pub fn cheapest(&self) -> Option<LayoutRow> {
+        Some(self.row(cheapest(&self.candidates)?.layout))
+    }
+
+    pub fn fastest_on_policy(&self) -> Option<LayoutRow> {
+        let mut on_policy = self.candidates.clone();
+        on_policy.retain(|one| one.layout.staleness == 0);
+        Some(self.row(fastest(&on_policy)?.layout))
+    }
+
+    fn row(&self, layout: Layout) -> LayoutRow {
+        let candidate = self.candidates.iter().find(|one| one.layout == layout);
+        LayoutRow {
+            name: layout.to_string(),
+            staleness: layout.staleness,
+            time: candidate.map(|candidate| self.time(candidate)),
+        }
+    }
+
+    fn time(&self, candidate: &Candidate) -> LayoutTime {
         let forecast = &candidate.forecast;
-        let hours = candidate.device_seconds() * self.given.run.steps as f64 / 3600.0;
-        let cells = [
-            format!("{:.2} s", forecast.sampling),
-            format!("{:.2} s", forecast.training),
-            format!("{:.2} s", forecast.step),
-            format!("{hours:.1}"),
-        ];
-
-        let mut line = row(&name, cells);
-        // With model.dtype = "auto", a layout that needs more memory may get quantized weights.
-        let dtype = candidate.config.model.dtype;
-        if dtype != self.candidates[0].config.model.dtype {
-            line += &format!("  weights in {}", dtype.as_str());
-        }
-        if forecast.is_limited_by_kv_cache {
-            line += "  limited by the KV cache";
-        }
-        line
-    }
-
-    fn advice(&self) -> Vec<String> {
-        let (Some(fast), Some(cheap)) = (fastest(&self.candidates), cheapest(&self.candidates))
-        else {
-            return Vec::new();
-        };
-        let mut lines = vec![format!("fastest:   {}", self.describe(fast))];
-        if cheap.layout == fast.layout {
-            lines.push("cheapest:  the same".to_owned());
-        } else {
-            lines.push(format!("cheapest:  {}", self.describe(cheap)));
-            lines.push(format!(
-                "           it takes {:.2} times as long as the fastest, for {} of the GPU hours",
-                cheap.forecast.step / fast.forecast.step,
-                percent(cheap.device_seconds() / fast.device_seconds())
-            ));
-        }
-
-        if fast.layout.staleness > 0 || cheap.layout.staleness > 0 {
-            let mut on_policy = self.candidates.clone();
-            on_policy.retain(|one| one.layout.staleness == 0);
-            if let Some(best) = fastest(&on_policy) {
-                lines.push(format!("on-policy: {}", self.describe(best)));
-            }
-            lines.push(OFF_POLICY_CAVEAT.to_owned());
-        }
-        lines
-    }
-
-    fn describe(&self, candidate: &Candidate) -> String {
-        let layout = candidate.layout;
-        match candidate.changes_from(&self.given).join(" ").as_str() {
-            "" => format!("{layout}, as in the config"),
-            changes => format!("{layout}, with {changes}"),
+        LayoutTime {
+            arguments: candidate.changes_from(&self.given).join(" "),
+            dtype: candidate.config.model.dtype.as_str(),
+            sampling_seconds: forecast.sampling,
+            training_seconds: forecast.training,
+            step_seconds: forecast.step,
+            gpu_hours: candidate.device_seconds() * self.given.run.steps as f64 / 3600.0,
+            is_limited_by_kv_cache: forecast.is_limited_by_kv_cache,
         }
     }
 }
 
-fn row(name: &str, cells: [String; 4]) -> String {
-    let [sampling, training, step, hours] = cells;
-    format!("{name:<NAME_WIDTH$}{sampling:>10}{training:>10}{step:>10}{hours:>11}")
+impl Serialize for LayoutComparison {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let name = |row: Option<LayoutRow>| row.map(|row| row.name);
+        let fields = serde_json::json!({
+            "cards": self.cards,
+            "layouts": self.rows(),
+            "fastest": name(self.fastest()),
+            "cheapest": name(self.cheapest()),
+            "fastest_on_policy": name(self.fastest_on_policy()),
+        });
+        fields.serialize(serializer)
+    }
 }
 
 #[cfg(test)]
@@ -203,7 +201,7 @@ mod tests {
         let best = cheapest(&comparison.candidates).unwrap();
         assert_eq!(best.layout.placement, Placement::OneGpu);
         assert_eq!(best.layout.staleness, RECOMMENDED_STALENESS);
-        assert!(comparison.to_text().ends_with(OFF_POLICY_CAVEAT));
+        assert_eq!(comparison.fastest_on_policy().unwrap().staleness, 0);
     }
 
     #[test]
@@ -252,7 +250,8 @@ mod tests {
 
     #[test]
     fn no_staleness_is_suggested_if_the_config_forbids_it() {
-        assert!(!compare(&[ON_POLICY_ONLY]).to_text().contains("staleness"));
+        let rows = compare(&[ON_POLICY_ONLY]).rows();
+        assert!(rows.iter().all(|row| row.staleness == 0));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Estimates what a run needs from its config and its model's architecture, without loading weights.
 //! `tina check` prints these estimates.
 //!
-//! - `fit` says whether a [`GpuRun`] fits in GPU memory, and which settings would make it fit.
+//! - [`GpuEstimate`] collects the answers for one kind of GPU.
+//! - `fit` says whether a [`GpuRun`] fits in GPU memory, and `remedy` which settings would make it fit.
 //! - `forecast` derives the time of a step from a GPU's speed, which `datasheets` knows by name.
 //!   `roofline` has the time of the kernels, and `host` that of the host.
 //! - `layouts` compares the ways to place the learner and the workers on several GPUs.
@@ -9,16 +10,19 @@
 
 mod datasheets;
 mod disk;
+mod estimate;
 mod fit;
 mod forecast;
 mod host;
 mod layouts;
+mod remedy;
 mod roofline;
 
 pub use self::{
     datasheets::{GpuKind, UnknownGpu},
     disk::DiskUse,
-    fit::{GpuRun, gpus},
+    estimate::{GpuEstimate, RunTime},
+    fit::{DeviceFit, GpuRun, gpus},
     forecast::{AssumedLengths, GpuForecast, PCIE_BANDWIDTH, assumed_distribution},
-    layouts::LayoutComparison,
+    layouts::{LayoutComparison, LayoutRow, LayoutTime},
 };

@@ -15,7 +15,7 @@ pub const OFF_POLICY_CAVEAT: &str = "With staleness, training is off-policy: it 
     older adapters, may learn less per step, and isn't reproducible byte for byte.";
 
 /// More GPUs or more staleness are chosen only if they are better by this factor.
-const TOLERANCE: f64 = 1.1;
+pub const TOLERANCE: f64 = 1.1;
 
 /// Where the roles run. The learner is on the first GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,8 +20,8 @@ pub(crate) use self::measured::MeasuredRun;
 pub use self::{
     efficiency::{DECODING_BANDWIDTH_SHARE, DECODING_OVERHEAD_SECONDS, EFFICIENCY},
     layouts::{
-        Candidate, Layout, OFF_POLICY_CAVEAT, Placement, RECOMMENDED_STALENESS, cheapest, fastest,
-        may_be_stale,
+        Candidate, Layout, OFF_POLICY_CAVEAT, Placement, RECOMMENDED_STALENESS, TOLERANCE,
+        cheapest, fastest, may_be_stale,
     },
     lengths::{Lengths, LogNormal},
 };

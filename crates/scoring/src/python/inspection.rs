@@ -151,9 +151,8 @@ pub async fn check_functions(config: &RunConfig) -> Findings {
             python.path == first.path && python.interpreter == first.interpreter
         });
         waiting = others;
+        // `readiness::check_rewards` reports a missing file.
         if !Path::new(&first.path).is_file() {
-            let warning = format!("reward.{first_at}.path: there is no {}", first.path);
-            findings.warnings.push(warning);
             continue;
         }
 

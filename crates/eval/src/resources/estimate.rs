@@ -1,0 +1,175 @@
+//! Collects what `tina check --gpu` says about a run, in the shape that `--json` prints.
+
+use serde::Serialize;
+use tina_model::{GpuSpeed, ModelError};
+use tina_results::forecast::TOLERANCE;
+
+use super::{
+    datasheets::GpuKind,
+    fit::{DeviceFit, GpuRun, gpus},
+    layouts::LayoutComparison,
+};
+
+#[derive(Serialize)]
+pub struct GpuEstimate {
+    pub gpu: GpuKind,
+    /// The dtype of the weights, with `auto` resolved.
+    pub dtype: &'static str,
+    pub longest_sequence_tokens: usize,
+    pub completions_per_step: u64,
+    pub fits: bool,
+    pub devices: Vec<DeviceFit>,
+    /// The arguments with which a run that doesn't fit would.
+    pub remedy: Option<String>,
+    /// This is `None` if the run doesn't fit, or the GPU's speed is unknown.
+    pub time: Option<RunTime>,
+    /// This is `None` if the GPU's speed is unknown.
+    pub comparison: Option<LayoutComparison>,
+    pub warnings: Vec<String>,
+}
+
+/// Evaluations and `data.pass_rate` are left out.
+#[derive(Serialize)]
+pub struct RunTime {
+    pub mean_prompt_tokens: usize,
+    pub median_completion_tokens: f64,
+    pub truncated_share: f64,
+    pub step_seconds: f64,
+    pub sampling_seconds: f64,
+    pub training_seconds: f64,
+    pub host_seconds: f64,
+    pub is_limited_by_kv_cache: bool,
+    pub steps: u64,
+    pub total_seconds: f64,
+    /// This is `None` if `cost.usd_per_hour` isn't set.
+    pub usd: Option<f64>,
+}
+
+impl GpuEstimate {
+    /// Estimates `given` on GPUs of this kind, with the roles that it has on the CPU moved to the first
+    /// one. Layouts are compared for `cards` GPUs, or else for as many as the run uses.
+    pub fn new(given: &GpuRun, gpu: GpuKind, cards: Option<u32>) -> Result<Self, ModelError> {
+        let bytes = gpu.memory as usize;
+        let placed = given.on_gpus();
+        let run = placed.with_resolved_dtype(bytes);
+        let names = gpus(&run.config);
+        let devices = names.iter().map(|&device| run.fit(device, bytes));
+        let algorithm = &run.config.algorithm;
+        let mut estimate = Self {
+            gpu,
+            dtype: run.config.model.dtype.as_str(),
+            longest_sequence_tokens: run.longest_sample(),
+            completions_per_step: u64::from(algorithm.prompts_per_step)
+                * u64::from(algorithm.completions_per_prompt),
+            fits: run.fits(bytes)?,
+            devices: devices.collect::<Result<_, _>>()?,
+            remedy: None,
+            time: None,
+            comparison: None,
+            warnings: Vec::new(),
+        };
+        if !estimate.fits {
+            estimate.remedy = placed.remedy(bytes)?;
+        }
+
+        let Some(speed) = gpu.speed else {
+            return Ok(estimate);
+        };
+        estimate.time = RunTime::new(&run, bytes, speed)?;
+        let cards = cards.unwrap_or(names.len() as u32);
+        estimate.comparison = Some(LayoutComparison::new(given, cards, bytes, speed)?);
+        estimate.warnings = staleness_warning(&placed, bytes, speed)?
+            .into_iter()
+            .chain(unmodelled_work(&run))
+            .collect();
+        Ok(estimate)
+    }
+}
+
+impl RunTime {
+    fn new(run: &GpuRun, bytes: usize, speed: GpuSpeed) -> Result<Option<Self>, ModelError> {
+        let Some(estimate) = run.forecast(bytes, speed)? else {
+            return Ok(None);
+        };
+        let forecast = estimate.forecast;
+        let steps = run.config.run.steps;
+        let total_seconds = steps as f64 * forecast.step;
+        let hourly = run.config.cost.usd_per_hour;
+        Ok(Some(Self {
+            mean_prompt_tokens: run.mean_prompt,
+            median_completion_tokens: run.distribution.median,
+            truncated_share: run.distribution.truncated_share(),
+            step_seconds: forecast.step,
+            sampling_seconds: forecast.sampling,
+            training_seconds: forecast.training,
+            host_seconds: estimate.host,
+            is_limited_by_kv_cache: forecast.is_limited_by_kv_cache,
+            steps,
+            total_seconds,
+            usd: (hourly > 0.0).then(|| hourly * total_seconds / 3600.0),
+        }))
+    }
+}
+
+/// Warns if synchronous training on the same GPUs would be faster, or have more accurate weights.
+/// `run` must have the config's own `model.dtype`.
+fn staleness_warning(
+    run: &GpuRun,
+    bytes: usize,
+    speed: GpuSpeed,
+) -> Result<Option<String>, ModelError> {
+    let mut synchronous = run.clone();
+    synchronous.config.algorithm.max_staleness = 0;
+    let synchronous = synchronous.with_resolved_dtype(bytes);
+    let pipelined = run.with_resolved_dtype(bytes);
+    let (Some(with), Some(without)) = (
+        pipelined.forecast(bytes, speed)?,
+        synchronous.forecast(bytes, speed)?,
+    ) else {
+        return Ok(None);
+    };
+
+    let mut costs = Vec::new();
+    let slowdown = with.forecast.step / without.forecast.step;
+    if slowdown > TOLERANCE {
+        costs.push(format!("makes a step {slowdown:.1} times as long"));
+    }
+    let [dtype, better] = [&pipelined, &synchronous].map(|run| run.config.model.dtype.as_str());
+    if dtype != better {
+        costs.push(format!("needs weights in {dtype} instead of {better}"));
+    }
+    if costs.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "on this GPU, algorithm.max_staleness = {} {}, because the KV cache and training need memory at \
+         the same time. To avoid that, add --set algorithm.max_staleness=0",
+        run.config.algorithm.max_staleness,
+        costs.join(" and ")
+    )))
+}
+
+/// Names the parts of the run that the forecast has to make assumptions about.
+fn unmodelled_work(run: &GpuRun) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if run.config.rollout.workers.is_empty() {
+        warnings.push(
+            "rollout.workers is empty, so the time of a step assumes one worker that you start, with \
+             unlimited memory for its KV cache; list the workers to include their memory"
+                .to_owned(),
+        );
+    }
+    if run.config.has_environment() {
+        warnings.push(
+            "the times are for one model call in each episode, and exclude the environment's own"
+                .to_owned(),
+        );
+    }
+    if run.config.stage_schedule().offline_steps() > 0 {
+        warnings.push(
+            "SFT steps are timed like RL steps, although they sample nothing, so the total is too high"
+                .to_owned(),
+        );
+    }
+    warnings
+}
