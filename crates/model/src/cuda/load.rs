@@ -6,22 +6,12 @@ use half::bf16;
 
 use super::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight};
 use crate::load::{LinearSpec, Loader};
-use tina_model_files::{Dtype, ModelError, Result, tensors::in_bf16};
+use tina_model_files::{Result, tensors::in_bf16};
 
 impl Loader<'_> {
     pub(super) fn cuda_model(&self, gpu: &Arc<Gpu>) -> Result<CudaModel> {
         let config = self.config;
-        self.options.dtype.check_native()?;
-        let dtype = match self.options.dtype {
-            other @ (Dtype::F32 | Dtype::F16 | Dtype::W8A8) => {
-                return Err(ModelError::Unsupported(format!(
-                    "the GPU backend computes in bf16, not in {}: set `model.dtype` to \"auto\"",
-                    other.as_str()
-                )));
-            }
-            Dtype::Auto | Dtype::Bf16 => Dtype::Bf16,
-            blocks @ Dtype::Blocks(_) => blocks,
-        };
+        let dtype = self.options.dtype.for_gpu()?;
         CudaModel::check(config)?;
         let values = |name: &str, shape: &[usize]| -> Result<Vec<bf16>> {
             let stored = self.weights.load(name, shape)?;
