@@ -11,23 +11,30 @@ use tina_sampler::{Engine, EngineOptions, PolicyAdapter};
 
 use crate::{Result, peak_mib, side::BenchModel};
 
-/// An inference workload: distinct prompts with one completion each. No completion stops early.
+/// An inference workload: distinct prompts with a group of completions each. No completion stops early.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Sampling {
     /// Number of concurrent sequences
     #[arg(long)]
     pub(crate) sequences: u32,
+    /// Number of sequences that share a prompt
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) group: u32,
     /// Tokens per prompt
     #[arg(long)]
     pub(crate) prompt: u32,
-    /// Tokens to generate per prompt
+    /// Tokens to generate per sequence
     #[arg(long, value_parser = clap::value_parser!(u32).range(2..))]
     pub(crate) new: u32,
 }
 
 /// Measures throughput in tokens/s. The result's `prefill` field covers the time until every prompt
-/// has its first sampled token, and its `decode` field covers the remaining tokens.
+/// has its first sampled token, and its `decode` field covers the remaining tokens. `seconds` is the time
+/// of both.
 pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> {
+    if !sampling.sequences.is_multiple_of(sampling.group) {
+        return Err("--sequences must be a multiple of --group".into());
+    }
     let mut engine = engine(model, sampling)?;
     // The untimed first run uses the full batch size, so that memory is allocated and the threads
     // are awake.
@@ -37,9 +44,12 @@ pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> 
         ..*sampling
     };
     sample(model, &mut engine, &warm_up, 1 << 32)?;
+    let began = Instant::now();
     let (prefill, decode) = sample(model, &mut engine, sampling, 1)?;
+    let seconds = began.elapsed().as_secs_f64();
     let work = model.token_work();
     Ok(json!({
+        "seconds": seconds,
         "prefill": prefill,
         "decode": decode,
         "prefill_multiply_adds": prefill * work.prefill(),
@@ -70,7 +80,7 @@ pub(crate) fn engine(model: &BenchModel, sampling: &Sampling) -> Result<Engine> 
     Ok(engine)
 }
 
-/// Samples one completion per prompt, with group ids starting at `first_group`. Returns the prefill
+/// Samples each prompt's completions, with group ids starting at `first_group`. Returns the prefill
 /// and decoding throughput.
 fn sample(
     model: &BenchModel,
@@ -82,13 +92,15 @@ fn sample(
     let prompt_tokens = || gauges.prompt_tokens.load(Ordering::Relaxed);
     let tokens = || gauges.tokens.load(Ordering::Relaxed);
     let sequences = u64::from(sampling.sequences);
-    let all_prompts = sequences * u64::from(sampling.prompt);
+    let groups = sequences / u64::from(sampling.group);
+    let indices: Vec<u32> = (0..sampling.group).collect();
+    let all_prompts = groups * u64::from(sampling.prompt);
     let (prompts_before, before) = (prompt_tokens(), tokens());
     let mut events = Vec::new();
     let began = Instant::now();
-    for id in first_group..first_group + sequences {
+    for id in first_group..first_group + groups {
         let prompt = model.random_tokens(id, sampling.prompt as usize);
-        engine.submit(&model.request(id, prompt, sampling.new), &[0]);
+        engine.submit(&model.request(id, prompt, sampling.new), &indices);
     }
     while prompt_tokens() - prompts_before < all_prompts && !engine.is_idle() {
         events.extend(engine.step());

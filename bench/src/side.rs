@@ -7,7 +7,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_grammar::GrammarCompiler;
-use tina_model::{Decoder, Device, LoadOptions, LoraConfig, ModelSource, Tokenizer, kernels};
+use tina_model::{
+    Decoder, Device, DeviceName, LoadOptions, LoraConfig, ModelSource, Tokenizer, kernels,
+};
 use tina_prepare::load_config;
 use tina_proto::v1::SamplingParams;
 use tina_sampler::Request;
@@ -36,6 +38,9 @@ pub(crate) enum Side {
     Decode {
         #[command(flatten)]
         sampling: Sampling,
+        /// Device to compute on
+        #[arg(long, default_value = "cpu")]
+        device: DeviceName,
         #[command(flatten)]
         model: ModelArgs,
     },
@@ -87,34 +92,39 @@ pub(crate) fn run(side: &Side) -> Result<()> {
     if let Some(fallback) = kernels::matmul::amx_fallback() {
         eprintln!("warning: {fallback}");
     }
+    let on_cpu = LoadOptions::for_sampling(Device::Cpu);
     let report = match side {
         Side::Attention { tokens } => Ok(attention::measure(*tokens)),
-        Side::Decode { sampling, model } => {
-            decode::measure(&BenchModel::load(model, false)?, sampling)
+        Side::Decode {
+            sampling,
+            device,
+            model,
+        } => {
+            let options = LoadOptions::for_sampling(Device::open(*device)?);
+            decode::measure(&BenchModel::load(model, options)?, sampling)
         }
-        Side::Text { prompts, model } => text::measure(&BenchModel::load(model, false)?, prompts),
+        Side::Text { prompts, model } => text::measure(&BenchModel::load(model, on_cpu)?, prompts),
         Side::Turns {
             conversations,
             model,
-        } => turns::measure(&BenchModel::load(model, false)?, conversations),
-        Side::Train { training, model } => {
-            train::measure(&BenchModel::load(model, true)?, training)
-        }
+        } => turns::measure(&BenchModel::load(model, on_cpu)?, conversations),
+        Side::Train { training, model } => train::measure(
+            &BenchModel::load(model, LoadOptions::for_training(Device::Cpu))?,
+            training,
+        ),
     };
     println!("{}", report?);
     Ok(())
 }
 
 impl BenchModel {
-    /// Loads the model as the learner does if `train` is set, and as a rollout worker does
-    /// otherwise.
-    fn load(args: &ModelArgs, train: bool) -> Result<Self> {
+    /// The config's data type replaces that of `options`.
+    fn load(args: &ModelArgs, options: LoadOptions) -> Result<Self> {
         let config = load_config(&args.config, &args.sets)?;
         let model = tina_model::open(&config.model.source.parse::<ModelSource>()?)?;
         let options = LoadOptions {
-            device: Device::Cpu,
             dtype: config.model.dtype,
-            train,
+            ..options
         };
         let decoder = Decoder::load(&model.text.config, &*model.weights, &options)?;
         Ok(Self {

@@ -39,6 +39,7 @@ pub(crate) fn measure(model: &BenchModel, size: &Conversations) -> Result<Value>
 fn converse(model: &BenchModel, size: &Conversations, one_engine: bool) -> Result<Value> {
     let sampling = Sampling {
         sequences: size.conversations,
+        group: 1,
         prompt: size.turns * (size.prompt + size.new),
         new: size.new,
     };
