@@ -5,6 +5,7 @@
 //! - `speed`: measures decoding and training at a real model's size; `decoding` sets up the
 //!   sequences
 //! - `ops`: checks and times each operation
+//! - `profile`: times every kernel of a real training run
 //! - `report`: stores the results after every row
 //!
 //! Each test runs in its own process, because a CUDA error leaves the GPU unusable for the rest of
@@ -13,6 +14,7 @@
 mod check;
 mod decoding;
 mod ops;
+mod profile;
 mod report;
 mod speed;
 
@@ -66,12 +68,14 @@ pub(crate) struct Args {
     /// Also check and time each operation with these kernels: `portable`, or the suffix of `NAME__SUFFIX`
     #[arg(long, value_delimiter = ',')]
     variants: Vec<String>,
+    #[command(flatten)]
+    profile: profile::ProfileArgs,
 }
 
 /// The names of the GPU tests that `--part` can select, most important first.
-const PARTS: [&str; 12] = [
+const PARTS: [&str; 13] = [
     "gpu", "llama", "qwen2", "qwen3", "q8_0", "q4_0", "qwen3_5", "gemma3", "lfm2", "ops",
-    "decoding", "learning",
+    "decoding", "learning", "profile",
 ];
 /// The name of the model that `--quick` uses.
 const TINY: &str = "tiny model";
@@ -130,6 +134,9 @@ fn run_parts(args: &Args) -> Result<()> {
     let mut failed = Vec::new();
     GpuReport::begin(&args.report)?;
     for name in PARTS {
+        if name == "profile" && args.profile.no_profile {
+            continue;
+        }
         let mut part = Command::new(env::current_exe()?)
             .args(env::args_os().skip(1))
             .args(["--part", name])
@@ -166,6 +173,7 @@ impl Bench<'_> {
             "decoding" => return speed::decoding(self, report),
             "learning" => return speed::learning(self, report),
             "ops" => return ops::run(self, report),
+            "profile" => return profile::run(self, report),
             "qwen2" => ("qwen2", 6, 64),
             "qwen3" => ("qwen3", 3, 128),
             "qwen3_5" => ("qwen3_5_text", 3, 256),

@@ -18,9 +18,11 @@ mod dry;
 mod gpu;
 mod peak;
 mod side;
+mod stand_in;
 mod text;
 mod train;
 mod turns;
+mod up;
 
 use std::{
     fs,

@@ -2,15 +2,12 @@
 
 use std::{
     env, fs,
-    io::{BufRead as _, BufReader},
     ops::Range,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
     thread,
     time::Duration,
 };
 
-use serde_json::json;
 use tina_config::RunConfig;
 use tina_model::{
     DeviceName,
@@ -19,21 +16,17 @@ use tina_model::{
 use tina_prepare::load_config;
 
 use super::Args;
-use crate::{Result, built_file};
+use crate::{
+    Result, built_file,
+    up::{self, Run},
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// These keys keep a run on this machine, and keep evaluations out of its steps.
-const OVERRIDES: [&str; 8] = [
+const OVERRIDES: [&str; 2] = [
     "run.name=cores",
     // The key would take precedence over the variable that sets each run's threads.
     "run.threads={unset=true}",
-    "run.trackers=[]",
-    "run.store={unset=true}",
-    "cluster.listen=127.0.0.1:0",
-    "cluster.dashboard_port=0",
-    "eval.examples=0",
-    "eval.suites=[]",
 ];
 
 pub(super) struct Session<'a> {
@@ -46,6 +39,7 @@ impl<'a> Session<'a> {
     pub(super) fn new(args: &'a Args) -> Result<Self> {
         let mut sets = args.sets.clone();
         sets.extend(OVERRIDES.map(String::from));
+        sets.extend(up::OVERRIDES.map(String::from));
         // The last step of a run samples nothing ahead and writes a checkpoint, so it isn't timed.
         sets.push(format!("run.steps={}", args.warmup_steps + args.steps + 1));
         check_supported(&load_config(&args.config, &sets)?)?;
@@ -89,67 +83,32 @@ impl<'a> Session<'a> {
         let cache = tina_base::cache_folder()?;
         fs::create_dir_all(&cache)?;
         let runs = tempfile::tempdir_in(cache)?;
-        let mut command = Command::new(&self.tina);
-        command.arg("up").arg(&self.args.config);
-        command.arg(format!("--exit-with-parent={}", std::process::id()));
-        let run_dir = format!("run.dir={}", json!(runs.path().to_string_lossy()));
-        for set in self.sets.iter().chain([&run_dir]) {
-            command.args(["--set", set]);
-        }
+        let mut sets = self.sets.clone();
+        sets.push(up::set_path("run.dir", runs.path()));
+        let mut command = up::command(&self.tina, &self.args.config, &sets);
         command.env("RAYON_NUM_THREADS", threads.to_string());
         match trace_folder {
             Some(folder) => command.env(loop_trace::VARIABLE, folder),
             None => command.env_remove(loop_trace::VARIABLE),
         };
 
-        let mut run = Run(command.stdout(Stdio::piped()).spawn()?);
+        let mut run = Run(command.spawn()?);
         let first = self.args.warmup_steps;
         let timed = run.wait_for_steps(first..first + self.args.steps)?;
         if let Some(folder) = trace_folder {
-            run.wait_for_flush(folder)?;
+            wait_for_flush(&mut run, folder)?;
         }
         Ok(timed)
     }
 }
 
-/// A running `tina up`, which is killed when it is dropped. Its children exit with it.
-struct Run(Child);
-
-impl Run {
-    /// Returns the times at which the steps `start` and `end` finish. Waiting for their lines of
-    /// output takes no CPU time from the run, whereas polling its journal would.
-    fn wait_for_steps(&mut self, steps: Range<u64>) -> Result<Range<Duration>> {
-        let output = self.0.stdout.as_mut().ok_or("`tina up` has no output")?;
-        let mut start = Duration::ZERO;
-        for line in BufReader::new(output).lines() {
-            let now = loop_trace::monotonic_time().ok_or("this benchmark needs Linux or macOS")?;
-            let step = finished_step(&line?);
-            if step == Some(steps.start) {
-                start = now;
-            } else if step == Some(steps.end) && !start.is_zero() {
-                return Ok(start..now);
-            }
-        }
-        let status = self.0.wait()?;
-        Err(format!("`tina up` ended before step {} ({status})", steps.end).into())
+/// Waits until the traces grow, and so contain all loops that have ended so far.
+fn wait_for_flush(run: &mut Run, folder: &Path) -> Result<()> {
+    let before = total_bytes(folder)?;
+    while total_bytes(folder)? == before && run.0.try_wait()?.is_none() {
+        thread::sleep(POLL_INTERVAL);
     }
-
-    /// Waits until the traces grow, and so contain all loops that have ended so far.
-    fn wait_for_flush(&mut self, folder: &Path) -> Result<()> {
-        let before = total_bytes(folder)?;
-        while total_bytes(folder)? == before && self.0.try_wait()?.is_none() {
-            thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
-    }
-}
-
-impl Drop for Run {
-    fn drop(&mut self) {
-        // These calls fail only if the process has just exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+    Ok(())
 }
 
 fn total_bytes(folder: &Path) -> Result<u64> {
@@ -158,12 +117,6 @@ fn total_bytes(folder: &Path) -> Result<u64> {
         bytes += file?.metadata()?.len();
     }
     Ok(bytes)
-}
-
-/// Reads the number from a line such as `step   3/14 ...`.
-fn finished_step(line: &str) -> Option<u64> {
-    let (step, _) = line.strip_prefix("step ")?.split_once('/')?;
-    step.trim().parse().ok()
 }
 
 fn read_loops(path: &Path, timed: &Range<Duration>) -> Result<Vec<TracedLoop>> {

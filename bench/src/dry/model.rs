@@ -1,7 +1,6 @@
 //! Writes a model whose weights are a sparse file of zeros, which takes no room on the disk.
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File},
     hash::{DefaultHasher, Hash, Hasher},
     io::Write,
@@ -10,30 +9,17 @@ use std::{
     time::Duration,
 };
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 use tina_model::{CHAT_TEMPLATE, ModelConfig, ModelError, ModelSource, TextModel, open_text};
 
-use crate::{Result, gpu};
+use crate::{
+    Result, gpu,
+    stand_in::{self, Files},
+};
 
-/// The stand-in tokenizer's first tokens. The very first one ends a completion.
-const SPECIAL_TOKENS: [&str; 4] = [
-    "<｜end▁of▁sentence｜>",
-    "<｜begin▁of▁sentence｜>",
-    "<｜User｜>",
-    "<｜Assistant｜>",
-];
-const TEMPLATE: &str = "{% for message in messages %}\
-    {% if message.role == 'assistant' %}<｜Assistant｜>{{ message.content }}{{ eos_token }}\
-    {% else %}<｜User｜>{{ message.content }}{% endif %}{% endfor %}\
-    {% if add_generation_prompt %}<｜Assistant｜>{% endif %}";
-/// Byte-level BPE writes a space as this character.
-const SPACE: &str = "Ġ";
 const MAX_QUICKLY_HASHED_PARAMETERS: u64 = 100_000_000;
 /// Tina doesn't cache the digest of a file that has only just been written.
 const AGE_FOR_CACHED_DIGEST: Duration = Duration::from_secs(3);
-
-/// The contents of a model's text files, by name.
-type Files = BTreeMap<&'static str, String>;
 
 pub(super) struct EmptyModel {
     pub(super) folder: PathBuf,
@@ -94,26 +80,16 @@ impl EmptyModel {
     }
 
     pub(super) fn from_architecture(config: &ModelConfig) -> Result<Self> {
-        let names = json!({ "eos_token": SPECIAL_TOKENS[0], "bos_token": SPECIAL_TOKENS[1] });
-        let files = Files::from([
-            (
-                "tokenizer.json",
-                stand_in_tokenizer(config.vocab_size).to_string(),
-            ),
-            ("tokenizer_config.json", names.to_string()),
-            (CHAT_TEMPLATE, TEMPLATE.to_owned()),
-        ]);
-        Self::write(config, 0, files)
+        let files = stand_in::text_files(config.vocab_size);
+        Self::write(config, stand_in::EOS_TOKEN, files)
     }
 
     /// The model stays in Tina's cache, so that only its first run has to hash gigabytes of zeros.
     fn write(config: &ModelConfig, eos_token: u32, text_files: Files) -> Result<Self> {
         config.check_native()?;
         let config = config.for_text();
-        let mut json = config.to_hf_json()?;
-        json.insert("eos_token_id".to_owned(), eos_token.into());
         let mut files = text_files.clone();
-        files.insert("config.json", json!(json).to_string());
+        files.insert("config.json", stand_in::config_file(&config, eos_token)?);
 
         let mut hasher = DefaultHasher::new();
         files.hash(&mut hasher);
@@ -170,40 +146,4 @@ fn write_zero_weights(config: &ModelConfig, path: &Path) -> Result<()> {
     file.write_all(&header)?;
     file.set_len((size_of::<u64>() + header.len() + end) as u64)?;
     Ok(())
-}
-
-/// Builds a byte-level BPE. Its tokens are a word's first three letters, and pairs of letters.
-fn stand_in_tokenizer(vocab_size: usize) -> Value {
-    let bytes = ('!'..='~').chain('¡'..='¬').chain('®'..='Ń');
-    let mut tokens = Vec::from(SPECIAL_TOKENS.map(String::from));
-    tokens.extend(bytes.map(String::from));
-
-    let mut stems = vec![SPACE.to_owned()];
-    for first in 'a'..='z' {
-        stems.push(format!("{SPACE}{first}"));
-        stems.extend(('a'..='z').map(|second| format!("{SPACE}{first}{second}")));
-    }
-    stems.extend(('a'..='z').map(String::from));
-    let mut merges = Vec::new();
-    for stem in stems {
-        for letter in ('a'..='z').take(vocab_size.saturating_sub(tokens.len())) {
-            tokens.push(format!("{stem}{letter}"));
-            merges.push(format!("{stem} {letter}"));
-        }
-    }
-
-    let mut added = Vec::new();
-    for (id, token) in SPECIAL_TOKENS.iter().enumerate() {
-        added.push(json!({
-            "id": id, "content": token, "special": true,
-            "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
-        }));
-    }
-    let vocab: BTreeMap<String, u32> = tokens.into_iter().zip(0..).collect();
-    let byte_level =
-        json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false });
-    json!({
-        "version": "1.0", "added_tokens": added, "pre_tokenizer": byte_level, "decoder": byte_level,
-        "model": { "type": "BPE", "vocab": vocab, "merges": merges },
-    })
 }

@@ -3,11 +3,10 @@
 use std::{
     env,
     os::unix::fs::symlink,
-    path::{self, Path, PathBuf},
+    path::{self, PathBuf},
     process::Command,
 };
 
-use serde_json::json;
 use tempfile::TempDir;
 use tina_config::{AdapterTransport, RunConfig, overrides_with_devices};
 use tina_eval::resources::{PCIE_BANDWIDTH, assumed_distribution, gpus};
@@ -20,7 +19,7 @@ use super::{
     Args,
     model::{EmptyModel, teacher_architecture},
 };
-use crate::{Result, built_file, gpu};
+use crate::{Result, built_file, gpu, up::set_path};
 
 /// These keys keep a dry run on this machine, and keep evaluations out of its steps.
 const OVERRIDES: [&str; 10] = [
@@ -50,10 +49,6 @@ pub(super) struct Setup<'a> {
     sets: Vec<String>,
     eos_token: u32,
     _temporary_runs: TempDir,
-}
-
-fn set_path(key: &str, path: &Path) -> String {
-    format!("{key}={}", json!(path.to_string_lossy()))
 }
 
 impl<'a> Setup<'a> {
