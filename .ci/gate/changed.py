@@ -67,7 +67,7 @@ SCRIPTS = {
     ".ci/kernels --check": "*.cu *.cuh *.ptx .ci/kernels",
     ".ci/gate/deny": "*Cargo.toml Cargo.lock deny.toml .ci/gate/deny",
     CHECK_REFERENCES: "cli/* docs/commands.md .ci/manual/references",
-    ".ci/python": "python/* bench/figures/* bench/results/* .ci/* .github/workflows/ci.yml",
+    ".ci/python": "python/* bench/figures/* bench/gpu/* bench/results/* .ci/* .github/workflows/ci.yml",
     ".ci/torch": "crates/torch/* crates/model/src/torch/* python/tests/with_torch/* tests/*/torch.rs .ci/torch "
     ".ci/tools/requirements/torch.txt .ci/pytorch/*preloaded_torch.py .ci/pytorch/architectures.py",
 }

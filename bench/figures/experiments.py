@@ -11,13 +11,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tables import Figure, gain
+from tables import RESULTS, Figure, gain
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 ASDIV = "asdiv.jsonl"
 # The limit of training can truncate a base model's correct answers, so baselines get this one.
 BASELINE_MAX_TOKENS = 200
+PROFILE_BY_FOLDER = {"debug": "dev", "debugging": "debugging", "release": "release", "dist": "dist"}
+
+
+def current_commit() -> str:
+    """Names the checkout's commit. The files that measuring rewrites don't make it dirty."""
+    written = [f":!{path}" for path in (RESULTS, "docs", "README.md", ".ci/nightly-results.csv")]
+    changes = subprocess.check_output(["git", "diff", "--name-only", "HEAD", "--", *written], cwd=ROOT)
+    commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, text=True).strip()
+    return f"{commit}-dirty" if changes else commit
 
 
 def set_options(settings: dict[str, object]) -> list[str]:

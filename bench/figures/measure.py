@@ -49,8 +49,8 @@ import torch_race
 import trl_race
 import trl_replay
 import verifier
-from experiments import ASDIV, ROOT, Experiment
-from tables import RESULTS, Provenance, Result, Table, load_all, store
+from experiments import ASDIV, PROFILE_BY_FOLDER, ROOT, Experiment, current_commit
+from tables import Provenance, Result, Table, load_all, store
 
 
 @dataclass
@@ -126,21 +126,12 @@ TABLES_THAT_NEED_PYTHON = RACES | {
 TABLES_WITHOUT_AMX = {"paper_shape", "throughput"}
 # These run tests of the checkout, whatever --tina names.
 TABLES_OF_THE_CHECKOUT = {"layouts", "verifier"}
-PROFILE_BY_FOLDER = {"debug": "dev", "debugging": "debugging", "release": "release", "dist": "dist"}
 
 
 def record(name: str, table: Table, provenance: Provenance, root: Path = ROOT) -> None:
     """Stores a result, and renders the pages that show it."""
     store(root, name, Result(provenance, table))
     render.update(root)
-
-
-def current_commit() -> str:
-    """Names the checkout's commit. The files that measuring rewrites don't make it dirty."""
-    written = [f":!{path}" for path in (RESULTS, "docs", "README.md", ".ci/nightly-results.csv")]
-    changes = subprocess.check_output(["git", "diff", "--name-only", "HEAD", "--", *written], cwd=ROOT)
-    commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, text=True).strip()
-    return f"{commit}-dirty" if changes else commit
 
 
 def claim_folder(folder: Path, provenance: Provenance) -> None:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Renders the tables and charts of the README, docs/benchmarks.md and bench/results. It measures nothing.
 
-A result's table goes between `<!-- measured: NAME -->` and `<!-- end -->`. The README's summaries and the
-sentence on the origin of the benchmarks begin with `<!-- generated: NAME -->`.
+A result's table goes between `<!-- measured: NAME -->` and `<!-- end -->`. The README's summaries, the
+sentence on the origin of the benchmarks and the tables of gpu_tables.py begin with `<!-- generated: NAME -->`.
 """
 
 import argparse
@@ -10,6 +10,7 @@ import re
 import sys
 from pathlib import Path
 
+import gpu_tables
 from curve import svg
 from experiments import ROOT
 from readme_tables import SUMMARIES
@@ -69,6 +70,7 @@ def outdated_files(root: Path) -> dict[Path, str]:
         folder = Path("..", RESULTS) if name in origins else Path()
         blocks[f"measured: {name}"] = measured_block(name, result, folder)
     blocks |= {f"generated: {name}": summarize(results).markdown() for name, summarize in SUMMARIES.items()}
+    blocks |= gpu_tables.blocks(root)
 
     pages = [root / "README.md", root / BENCHMARKS, *sorted((root / RESULTS).glob("*.md"))]
     files = {page: fill_page(page, blocks) for page in pages}

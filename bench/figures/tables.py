@@ -15,6 +15,8 @@ from typing import Any, Literal
 from curve import Chart, Series
 
 RESULTS = "bench/results"
+# This is the name of the emulated GPU.
+EMULATOR = "GPU emulator"
 STARTS_WITH_NUMBER = re.compile(r"[-+$]?\d")
 
 
@@ -120,9 +122,12 @@ class Provenance:
     profile: str | None
     processor: str
     vcpus: int
+    # Only a measurement on a GPU has these: the card with its driver, and the command that measured.
+    gpu: str | None = None
+    command: str | None = None
 
     @classmethod
-    def on_this_machine(cls, commit: str, profile: str) -> "Provenance":
+    def on_this_machine(cls, commit: str, profile: str | None) -> "Provenance":
         name = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
         processor = name[1] if name else platform.machine()
         return cls(commit, "the one that was built", profile, processor, len(os.sched_getaffinity(0)))
@@ -130,7 +135,8 @@ class Provenance:
     def machine(self) -> str:
         processor = re.sub(r"\((R|TM)\)| Processor", "", self.processor)
         unit = "vCPU" if self.vcpus == 1 else "vCPUs"
-        return f"{self.vcpus} {unit} of {processor}"
+        host = f"{self.vcpus} {unit} of {processor}"
+        return f"{self.gpu} with {host}" if self.gpu else host
 
     def build(self) -> str:
         profile = f"`{self.profile}` profile" if self.profile else "unknown profile"
@@ -152,15 +158,21 @@ class Result:
 
 
 def store(root: Path, name: str, result: Result) -> None:
+    write(root / RESULTS / f"{name}.json", result)
+
+
+def write(path: Path, result: Result) -> None:
     fields = []
     for key, value in (asdict(result.provenance) | asdict(result.table)).items():
+        if value is None and key in ("gpu", "command"):
+            continue
         text = json.dumps(value, ensure_ascii=False)
         # Each item gets a line, so that a diff shows whole rows.
         if value and key in ("rows", "notes", "charts"):
             items = ",\n".join(f"    {json.dumps(item, ensure_ascii=False)}" for item in value)
             text = f"[\n{items}\n  ]"
         fields.append(f'  "{key}": {text}')
-    (root / RESULTS / f"{name}.json").write_text("{\n" + ",\n".join(fields) + "\n}\n", "utf-8")
+    path.write_text("{\n" + ",\n".join(fields) + "\n}\n", "utf-8")
 
 
 def read_cells(cells: list[Any]) -> list[Cell]:
