@@ -87,6 +87,10 @@ def step_table(name: str, steps: list[Step], started: float, notes: list[Cell]) 
     return Table(["Batch", "Seconds", "Sampling (s)", "Tokens/s", "Start-up (s)", "Timed steps"], [row], notes)
 
 
+def model_settings(stage: Stage) -> dict[str, object]:
+    return {"model.source": stage.setup.random_model, "lora.rank": workloads.RANK, "lora.alpha": workloads.ALPHA}
+
+
 def tina_settings(stage: Stage, batch: Batch) -> dict[str, object]:
     """Writes the prompts, and returns the keys that make paper.toml train on this batch."""
     tokens = range(SHAPES[stage.setup.shape].vocabulary)
@@ -96,12 +100,9 @@ def tina_settings(stage: Stage, batch: Batch) -> dict[str, object]:
             prompt = random.Random(seed).choices(tokens, k=batch.prompt_tokens)
             print(json.dumps({"input_ids": prompt, "answer": "0"}), file=file)
 
-    return {
+    return model_settings(stage) | {
         "run.steps": workloads.STEPS,
-        "model.source": stage.setup.random_model,
         "data.source": prompts,
-        "lora.rank": workloads.RANK,
-        "lora.alpha": workloads.ALPHA,
         "lora.dropout": batch.dropout,
         "sampling.temperature": workloads.TEMPERATURE,
         "sampling.max_tokens": batch.new_tokens,
@@ -118,7 +119,7 @@ def time_tina_sampling(stage: Stage) -> None:
     for batch in batches(stage.setup.shape).values():
         options = [f"--sequences={batch.completions}", f"--group={batch.group}", f"--device={DEVICE}"]
         options += [f"--prompt={batch.prompt_tokens}", f"--new={batch.new_tokens}", f"--config={CONFIG}"]
-        options += set_options(tina_settings(stage, batch))
+        options += set_options(model_settings(stage))
         measured = json.loads(stage.output([stage.setup.binaries / "tina-bench", "side", "decode", *options]))
         rows.append(sampling_row(stage.setup.shape, batch, measured["seconds"]))
         stage.save(sampling_table(rows, []))
