@@ -12,9 +12,9 @@ use std::{
     env,
     error::Error,
     ffi::c_void,
-    fs::File,
+    fs::{self, File},
     io::{BufWriter, Write as _},
-    path::PathBuf,
+    path::Path,
     process, ptr,
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
 };
@@ -107,17 +107,21 @@ fn check(status: u32) -> Result<(), Box<dyn Error>> {
 /// The driver calls this when it is initialized. It returns 1 for success.
 #[unsafe(export_name = "InitializeInjection")]
 pub extern "C" fn initialize_injection() -> i32 {
+    let Some(folder) = env::var_os(FOLDER_VARIABLE) else {
+        return 0;
+    };
+    let path = Path::new(&folder).join(process::id().to_string());
     if PROFILER.get().is_none()
-        && let Err(error) = start()
+        && let Err(error) = start(&path)
     {
-        eprintln!("the profiler can't start: {error}");
+        // The reader quotes the last line of an incomplete trace.
+        let _ = fs::write(path, error.to_string());
         return 0;
     }
     1
 }
 
-fn start() -> Result<(), Box<dyn Error>> {
-    let path = PathBuf::from(env::var(FOLDER_VARIABLE)?).join(process::id().to_string());
+fn start(path: &Path) -> Result<(), Box<dyn Error>> {
     let trace = Mutex::new(Trace {
         file: BufWriter::new(File::create(path)?),
         has_lost_records: false,

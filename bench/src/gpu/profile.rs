@@ -131,10 +131,15 @@ fn read_traces(folder: &Path) -> Result<String> {
     let mut records = String::new();
     for file in fs::read_dir(folder)? {
         let trace = fs::read_to_string(file?.path())?;
-        records += trace.trim_end().strip_suffix(COMPLETE).ok_or(
-            "a process has lost records, was killed or couldn't start CUPTI; check that CUPTI is no \
-             newer than the driver, and that no other profiler is running",
-        )?;
+        let Some(complete) = trace.trim_end().strip_suffix(COMPLETE) else {
+            let last = trace.lines().last().unwrap_or_default();
+            return Err(format!(
+                "the trace of a process is incomplete, and ends with {last:?}; check that CUPTI is no \
+                 newer than the driver, and that no other profiler is running"
+            )
+            .into());
+        };
+        records += complete;
     }
     Ok(records)
 }

@@ -16,12 +16,15 @@ use crate::{Result, gpu::Bench, stand_in, up::set_path};
 
 const CONFIG: &str = include_str!("../../../gpu/paper.toml");
 const REWARD: &str = include_str!("../../../gpu/reward.py");
+/// The tokenizer has a token for each byte, which the model of `--quick` has no room for.
+const MIN_VOCAB_SIZE: usize = 512;
 const PROMPTS: usize = 1024;
 const PROMPT_TOKENS: usize = 200;
 
 /// Returns the config's path, and its overrides.
 pub(super) fn write(bench: &Bench<'_>, folder: &Path) -> Result<(PathBuf, Vec<String>)> {
-    let model = bench.model()?.for_text();
+    let mut model = bench.model()?.for_text();
+    model.vocab_size = model.vocab_size.max(MIN_VOCAB_SIZE);
     let model_folder = folder.join("model");
     write_model(&model, &model_folder)?;
     fs::write(folder.join("prompts.jsonl"), prompts(model.vocab_size))?;
