@@ -90,20 +90,22 @@ def worker_of(coordinator: int) -> int:
 
 def check_recovery(stage: Stage) -> None:
     """A run whose only worker is killed must end with the adapter of an undisturbed run."""
-    steps = 4 if stage.setup.is_tiny else 12
+    # A GPU's steps are so quick that a short run could end before the kill.
+    steps = 8 if stage.setup.is_tiny else 40
     settings = quickstart_settings(stage) | {"run.steps": steps, "eval.examples": 0, "rollout.share_model": "false"}
     list(stage.lines(stage.start_training(QUICKSTART, "undisturbed", settings)))
 
     run = stage.start_training(QUICKSTART, "killed", settings)
-    workers = []
+    events = ""
+    has_recovered = False
     for line in stage.lines(run):
-        found = STEP_LINE.match(line)
-        if found and int(found[1]) in (1, steps - 1):
-            workers.append(worker_of(run.pid))
-            if len(workers) == 1:
-                os.kill(workers[0], signal.SIGKILL)
-    if len(set(workers)) != 2:
-        raise StageError("no new worker replaced the killed one")
+        if found := STEP_LINE.match(line):
+            if int(found[1]) == 1:
+                os.kill(worker_of(run.pid), signal.SIGKILL)
+            has_recovered = " was lost: " in events
+        events += line
+    if not has_recovered:
+        raise StageError("the run had ended before its worker was killed")
 
     adapters = [stage.folder / "runs" / name / "adapters/latest" for name in ("undisturbed", "killed")]
     digests = {hashlib.sha256((folder / "adapter_model.safetensors").read_bytes()).digest() for folder in adapters}
