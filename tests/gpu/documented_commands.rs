@@ -1,12 +1,12 @@
-//! Runs the GPU commands of the README and the docs in a shell, as written, on emulated GPUs. A renamed flag, key or
+//! Runs the GPU commands of the README and the docs in a shell, as written. A renamed flag, key or
 //! file fails here. The tests only append settings that make a run small.
 //!
 //! The `tina-bench` commands are tested in `bench/tests/gpu.rs`.
 
-use std::{env, fs, os::unix::fs::symlink, path::Path, process::Command};
+use std::{env, fs, os::unix::fs::symlink, process::Command};
 
 use super::fixtures::prepare_for_recipes;
-use crate::fixtures::{Bench, FOR_GPUS, Up, on_two_gpus};
+use crate::fixtures::{Bench, FOR_GPUS, Up, checkout, program, with_gpus};
 
 const SCALING_PAGE: &str = include_str!("../../docs/scaling.md");
 const README: &str = include_str!("../../README.md");
@@ -38,17 +38,15 @@ pub(super) fn repository() -> Bench {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
     prepare_for_recipes(&bench);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    symlink(root.join("deploy"), bench.path("deploy")).unwrap();
+    symlink(checkout().join("deploy"), bench.path("deploy")).unwrap();
     fs::create_dir_all(bench.path("target/release")).unwrap();
-    let program = bench.path("target/release/tina");
-    symlink(env!("CARGO_BIN_EXE_tina"), program).unwrap();
+    symlink(program(), bench.path("target/release/tina")).unwrap();
     bench
 }
 
 /// Builds a command that runs `line` in a shell in the test folder.
 fn typed(bench: &Bench, line: &str) -> Command {
-    let mut shell = on_two_gpus(Command::new("sh"));
+    let mut shell = with_gpus(Command::new("sh"));
     let path = env::var("PATH").unwrap_or_default();
     shell
         .current_dir(bench.path(""))
@@ -122,7 +120,7 @@ fn slow_workers_sample_on_two_gpus_as_documented() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_the_walkthrough_of_the_cluster_passes_on_two_gpus() {
+fn slow_the_walkthrough_of_the_cluster_passes_with_gpus() {
     let bench = repository();
     let up = commands(LOCAL_CLUSTER_PAGE, "cuda:1")[0];
     let up = format!(
@@ -213,13 +211,12 @@ fn slow_two_pipelined_gpus_survive_the_loss_of_either_process() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn the_config_for_two_gpus_runs_on_one_with_the_device_option_alone() {
+fn the_config_for_two_gpus_runs_on_any_gpu_with_the_device_option_alone() {
     let bench = repository();
     let line = format!(
         "tina up deploy/two-gpus.toml --device cuda:0 --json --set data.source=problems.jsonl {SMALL} --set run.steps=1"
     );
-    let mut shell = typed(&bench, &line);
-    shell.env("TINA_GPU_EMULATOR_GPUS", "1");
+    let shell = typed(&bench, &line);
     let ended = Bench::launch(shell, bench.path("runs/two-gpus")).finish();
     assert_eq!(ended.summary()["steps"], 1);
 }
@@ -236,7 +233,7 @@ fn slow_any_model_trains_on_two_gpus_in_its_own_format() {
 }
 
 #[test]
-fn roles_join_a_coordinator_as_documented() {
+fn roles_join_a_coordinator_as_documented_on_any_gpu() {
     let bench = repository();
     let mut up = start(
         &bench,
@@ -262,7 +259,7 @@ fn roles_join_a_coordinator_as_documented() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn a_rank_joins_a_learner_as_documented() {
+fn a_rank_joins_a_learner_as_documented_on_any_gpu() {
     let bench = repository();
     for line in [
         "tina certs --out certs",
@@ -299,13 +296,13 @@ fn a_rank_joins_a_learner_as_documented() {
     bench.assert_no_gpu_faults();
 }
 
-/// Runs `tina COMMAND run.toml OPTIONS` on a machine with one GPU, and returns its error.
+/// Runs `tina COMMAND run.toml OPTIONS` in a test that has one GPU, and returns its error.
 fn error_with_one_gpu(bench: &Bench, command: &str, options: &str) -> String {
     let mut shell = typed(
         bench,
         &format!("tina {command} run.toml --set run.name=gpu {options}"),
     );
-    let output = shell.env("TINA_GPU_EMULATOR_GPUS", "1").output().unwrap();
+    let output = shell.output().unwrap();
     let error = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{error}");
     error
@@ -313,7 +310,7 @@ fn error_with_one_gpu(bench: &Bench, command: &str, options: &str) -> String {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn a_missing_gpu_is_reported_once_before_anything_starts() {
+fn a_missing_second_gpu_is_reported_once_before_anything_starts_on_any_gpu() {
     let bench = repository();
     let workers = "--set \"rollout.workers=[{device='cuda:0'}, {device='cuda:1'}]\"";
     let ranks = "--device cuda:0 --set learner.ranks=2";
@@ -340,7 +337,7 @@ fn a_missing_gpu_is_reported_once_before_anything_starts() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn a_missing_gpu_leaves_an_existing_run_alone() {
+fn a_missing_second_gpu_leaves_an_existing_run_alone_on_any_gpu() {
     let bench = repository();
     let short = ["--set", "run.steps=1"];
     bench.up("kept", &short).finish().summary();

@@ -1,4 +1,4 @@
-//! Runs and commands on emulated GPUs.
+//! Runs and commands on GPUs.
 
 mod distillation;
 mod doctor;

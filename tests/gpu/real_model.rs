@@ -1,10 +1,11 @@
 //! Runs the model from the README's first command on a GPU.
 //!
-//! The tests are skipped with a message if the model is unavailable, unless `TINA_NO_SKIP` is set.
+//! The tests are skipped with a message if the model is unavailable, unless `TINA_NO_SKIP` or
+//! `TINA_TEST_GPU` is set.
 
 use tina_test_support::skip;
 
-use crate::fixtures::{Bench, tina};
+use crate::fixtures::{Bench, checkout, tina};
 
 fn sample(device: &str) -> Result<String, String> {
     let answer = tina()
@@ -26,7 +27,7 @@ fn sample(device: &str) -> Result<String, String> {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_a_gpu_answers_as_a_cpu_does() {
+fn slow_any_gpu_answers_as_a_cpu_does() {
     match sample("cpu") {
         Ok(answer) => {
             assert!(answer.contains('5'), "{answer}");
@@ -39,7 +40,7 @@ fn slow_a_gpu_answers_as_a_cpu_does() {
 /// One step of the README's run, with fewer and shorter completions.
 #[test]
 #[ignore = "minutes of two cores, in `.ci/nightly`"]
-fn a_gpu_learns_a_step() {
+fn any_gpu_learns_a_step() {
     if let Err(error) = sample("cpu") {
         return skip(error);
     }
@@ -57,10 +58,7 @@ fn a_gpu_learns_a_step() {
     let ended = tina()
         .current_dir(bench.path("."))
         .arg("up")
-        .arg(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../deploy/quickstart.toml"
-        ))
+        .arg(checkout().join("deploy/quickstart.toml"))
         .args(settings.map(|set| ["--set", set]).as_flattened())
         .output()
         .unwrap();

@@ -16,7 +16,7 @@ use super::{
     fixtures::bench_of_family,
     ptx::{self, Module},
 };
-use crate::fixtures::{Bench, FOR_GPUS, on_two_gpus, tina};
+use crate::fixtures::{Bench, FOR_GPUS, tina, with_gpus};
 
 const TOP_K: &str = include_str!("../../crates/model/src/cuda/ptx/sm_80/top_k.ptx");
 const SPOIL: &str = "TINA_GPU_EMULATOR_SPOIL";
@@ -184,7 +184,7 @@ fn every_defect_in_every_kernel_is_noticed_and_named() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_a_healthy_gpu_passes_with_room_to_spare_however_it_rounds() {
+fn slow_any_gpu_passes_with_room_to_spare_however_it_rounds() {
     for (seed, (changes, dtype)) in families().into_iter().enumerate() {
         let bench = bench_of_family(&changes);
         let rounding = [("TINA_GPU_EMULATOR_ROUNDING", &*seed.to_string())];
@@ -325,7 +325,7 @@ fn slow_a_defect_after_the_first_round_of_a_top_k_kernel_is_noticed() {
     let many_rounds = bench_of_family(&json!({ "vocab_size": 151_936 }));
     let run = |ptx: &str, bench: &Bench| {
         let prefix = install_with_machine_code(ptx);
-        let program = on_two_gpus(Command::new(prefix.path().join("bin/tina")));
+        let program = with_gpus(Command::new(prefix.path().join("bin/tina")));
         let (status, detail) = self_test(program, bench, "auto", &[]);
         println!("{status}: {detail}");
         (status, detail)
@@ -362,7 +362,7 @@ fn wrong_machine_code_is_replaced_by_ptx() {
     let bench = bench();
     let run = |environment: &[(&str, &str)]| {
         self_test(
-            on_two_gpus(Command::new(&program)),
+            with_gpus(Command::new(&program)),
             &bench,
             "auto",
             environment,

@@ -6,7 +6,7 @@ use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use serde_json::Value;
 
 use super::{doctor, documented_commands};
-use crate::fixtures::{Bench, Up, on_two_gpus, s3::S3};
+use crate::fixtures::{Bench, Up, s3::S3, with_gpus};
 
 const TASK: &str = include_str!("../../deploy/skypilot/two-gpus.yaml");
 
@@ -25,7 +25,7 @@ fn start(bench: &Bench, machine: &str, server: &S3, environment: &[(&str, &str)]
         symlink(bench.path(name), home.join(name)).unwrap();
     }
 
-    let mut shell = on_two_gpus(Command::new("bash"));
+    let mut shell = with_gpus(Command::new("bash"));
     for (name, value) in block("envs:").filter_map(|line| line.split_once(": ")) {
         shell.env(name, value);
     }

@@ -1,10 +1,10 @@
-//! Trains on emulated GPUs.
+//! Trains on GPUs.
 
 use crate::fixtures::{Bench, ENDLESS, tina};
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_a_worker_with_a_gpu_samples_for_a_learner_without() {
+fn slow_a_worker_on_any_gpu_samples_for_a_learner_on_a_cpu() {
     let bench = Bench::new();
     let schedule = ["--set", "learner.schedule_steps=2"];
     let mut up = bench.up_on_gpu("gpu", &[schedule, ENDLESS].concat());
@@ -108,7 +108,7 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
 
 #[test]
 #[ignore = "slow; .ci/nightly runs it"]
-fn slow_on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
+fn slow_muon_trains_and_resumes_to_the_same_bytes_on_any_gpu() {
     let bench = Bench::new();
     let sets = [
         "eval.problems=0",
@@ -134,7 +134,7 @@ fn slow_on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn on_gpus_a_model_with_four_bits_a_weight_learns() {
+fn a_model_with_four_bits_a_weight_learns_on_any_gpu() {
     let bench = Bench::new();
     let sets = [
         "run.steps=2",

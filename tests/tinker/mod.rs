@@ -11,7 +11,7 @@ use prost::Message as _;
 use serde_json::{Value, json};
 use tina_tinker::wire::{Datum, ForwardBackwardRequest, SampleResponse, Tensor};
 
-use crate::fixtures::{Bench, FOR_GPUS, Server, tina};
+use crate::fixtures::{Bench, FOR_GPUS, Server, checkout, tina};
 
 /// Starts `tina tinker` with the tiny model.
 fn start(bench: &Bench, device: &str) -> Server {
@@ -88,10 +88,7 @@ fn bytes(digits: &str) -> Vec<u8> {
 /// Sends each request in a file twice to check idempotency. Returns the last response for each
 /// path.
 fn replay(server: &Server, file: &str) -> HashMap<String, (u16, Vec<u8>)> {
-    let file = format!(
-        "{}/../tests/tinker/{file}.jsonl",
-        env!("CARGO_MANIFEST_DIR")
-    );
+    let file = checkout().join(format!("tests/tinker/{file}.jsonl"));
     let mut names = Names {
         session: String::new(),
         calls: Vec::new(),
@@ -151,7 +148,7 @@ fn all_is_answered(server: &Server, file: &str) {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn requests_of_the_tinker_sdk_train_and_sample_on_a_gpu() {
+fn requests_of_the_tinker_sdk_train_and_sample_on_any_gpu() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
     all_is_answered(&start(&bench, "cuda:0"), "train_and_sample");

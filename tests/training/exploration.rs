@@ -159,7 +159,7 @@ mod torch {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn a_gpu_computes_the_gradient_of_the_cpu() {
+fn any_gpu_computes_the_gradient_of_the_cpu() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
     prepare(&bench, GRADED);

@@ -456,7 +456,7 @@ fn the_cpu_backend_refuses_f16_with_a_remedy() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn the_cuda_backend_passes_the_suite() -> Result<(), String> {
+fn the_cuda_backend_passes_the_suite_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare_random_model(DeviceName::Cuda(0), Dtype::Bf16))
 }
 

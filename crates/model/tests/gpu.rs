@@ -1,5 +1,5 @@
 //! Checks that sampling on a GPU gives the CPU's logits up to rounding, and is batch-invariant. The
-//! GPU is emulated, and the emulator also detects uninitialized reads, data races and memory leaks.
+//! emulator also detects uninitialized reads, data races and memory leaks.
 
 use candle_core::{DType, Tensor};
 use tina_gpu_emulator::{with_gpu, with_gpu_of, with_gpu_where};
@@ -219,43 +219,43 @@ fn compare_decoders(config: &ModelConfig, [cpu, gpu]: [Decoder; 2]) {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn llama() -> Result<(), String> {
+fn llama_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&config("llama", 64, 3)))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn qwen2_with_biases() -> Result<(), String> {
+fn qwen2_with_biases_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&config("qwen2", 64, 6)))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn qwen3_with_norms() -> Result<(), String> {
+fn qwen3_with_norms_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&config("qwen3", 128, 3)))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn gemma_with_a_window_and_norms_of_results() -> Result<(), String> {
+fn gemma_with_a_window_and_norms_of_results_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&gemma()))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn lfm2_with_gated_convolutions() -> Result<(), String> {
+fn lfm2_with_gated_convolutions_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&lfm2()))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn qwen3_5_with_delta_nets_and_gated_attention() -> Result<(), String> {
+fn qwen3_5_with_delta_nets_and_gated_attention_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&qwen3_5()))
 }
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_quantized_weights() -> Result<(), String> {
+fn slow_quantized_weights_on_any_gpu() -> Result<(), String> {
     let models = [
         (config("qwen2", 64, 6), BlockFormat::Q8_0),
         (gemma(), BlockFormat::Q4_0),
@@ -273,7 +273,7 @@ fn slow_quantized_weights() -> Result<(), String> {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn a_state_counts_as_the_pages_that_take_as_much_memory() -> Result<(), String> {
+fn a_state_counts_as_the_pages_that_take_as_much_memory_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let [_, gpu] = decoders(&qwen3_5());
         let mut cache = gpu.new_cache(1, 64).unwrap();
@@ -300,7 +300,7 @@ fn step(
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn a_rows_bits_do_not_depend_on_its_batch() -> Result<(), String> {
+fn a_rows_bits_do_not_depend_on_its_batch_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = config("llama", 64, 3);
         let [_, gpu] = decoders(&config);
@@ -331,7 +331,7 @@ fn a_rows_bits_do_not_depend_on_its_batch() -> Result<(), String> {
 /// only for small matrices. Neither choice may change the result.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn quantized_matmuls_have_the_same_bits_for_any_number_of_rows() -> Result<(), String> {
+fn quantized_matmuls_have_the_same_bits_for_any_number_of_rows_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             layers: 1,
@@ -418,7 +418,8 @@ fn an_integrated_gpu_has_the_available_memory_of_its_host() -> Result<(), String
 /// Decoding and prefill use different attention kernels, and one pass can run both.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_sequences_decode_to_the_same_bits_in_a_batch_with_prefill() -> Result<(), String> {
+fn slow_sequences_decode_to_the_same_bits_in_a_batch_with_prefill_on_any_gpu() -> Result<(), String>
+{
     with_gpu(|| {
         for config in [config("llama", 64, 6), gemma(), qwen3_5()] {
             let [_, gpu] = decoders(&config);
@@ -528,7 +529,7 @@ fn a_gpu_full_of_keys_and_values_has_room_for_a_few_tokens() -> Result<(), Strin
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn adapters_can_be_swapped_and_dropped_on_any_thread() -> Result<(), String> {
+fn adapters_can_be_swapped_and_dropped_on_any_thread_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             tied_embeddings: true,
@@ -592,7 +593,7 @@ fn adapters_can_be_swapped_and_dropped_on_any_thread() -> Result<(), String> {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn what_a_gpu_is_not_made_for_is_refused() -> Result<(), String> {
+fn unsupported_devices_and_models_are_refused_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let error = tina_model::Device::open("cuda:1".parse().unwrap())
             .unwrap_err()
@@ -641,7 +642,7 @@ fn cublaslt_that_is_older_than_the_gpu_is_named() -> Result<(), String> {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_memory_does_not_grow_with_adapters() -> Result<(), String> {
+fn slow_memory_does_not_grow_with_adapters_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             hidden_size: 64,

@@ -164,20 +164,20 @@ fn compare_with_adapter(
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn llama_learns() -> Result<(), String> {
+fn llama_learns_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&config("llama", 64, 3), None))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn qwen2_learns_with_biases_and_dropout() -> Result<(), String> {
+fn qwen2_learns_with_biases_and_dropout_on_any_gpu() -> Result<(), String> {
     let dropout = Some(Dropout { p: 0.2, seed: 8 });
     with_gpu(|| compare(&config("qwen2", 64, 6), dropout))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn dropout_works_with_any_rank_and_target_modules() -> Result<(), String> {
+fn dropout_works_with_any_rank_and_target_modules_on_any_gpu() -> Result<(), String> {
     use LoraModule::{Down, O, Q, Up, V};
     with_gpu(|| {
         for (config, rank, target_modules) in [
@@ -233,7 +233,7 @@ fn a_long_pass_computes_its_logits_in_one_chunk_with_the_same_bits() -> Result<(
 /// The chunks overwrite the pass's scratch buffers, on which the backward pass must not rely.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn the_gradient_is_correct_after_several_chunks_of_logits() -> Result<(), String> {
+fn the_gradient_is_correct_after_several_chunks_of_logits_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             vocab_size: 1024,
@@ -268,7 +268,7 @@ fn the_gradient_is_correct_after_several_chunks_of_logits() -> Result<(), String
 /// scaling and multipliers.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String> {
+fn unrotated_layers_growing_queries_and_multipliers_learn_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             no_rope_layers: vec![1],
@@ -326,31 +326,31 @@ fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn qwen3_learns_with_norms() -> Result<(), String> {
+fn qwen3_learns_with_norms_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&config("qwen3", 128, 3), None))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn gemma_learns_with_a_window_and_norms_of_results() -> Result<(), String> {
+fn gemma_learns_with_a_window_and_norms_of_results_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&gemma(), None))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn lfm2_learns_with_gated_convolutions() -> Result<(), String> {
+fn lfm2_learns_with_gated_convolutions_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&lfm2(), None))
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn qwen3_5_learns_with_delta_nets_and_gated_attention() -> Result<(), String> {
+fn qwen3_5_learns_with_delta_nets_and_gated_attention_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&qwen3_5(), None))
 }
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_models_in_blocks_learn() -> Result<(), String> {
+fn slow_models_in_blocks_learn_on_any_gpu() -> Result<(), String> {
     let models = [
         (config("llama", 64, 3), BlockFormat::Q8_0),
         (qwen3_5(), BlockFormat::Q4_1),
@@ -367,7 +367,7 @@ fn slow_models_in_blocks_learn() -> Result<(), String> {
 /// Passes with many rows dequantize the weights to bf16, and process the LM head in chunks.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> {
+fn many_rows_are_multiplied_as_if_the_weights_were_bf16_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             vocab_size: 2008,
@@ -407,7 +407,7 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> 
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
+fn activation_checkpointing_gives_the_same_bits_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let config = config("qwen3", 64, 3);
         let [_, gpu] = load(&config, &MapWeights::random(&config, 1).unwrap(), true);
@@ -427,7 +427,7 @@ fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
 /// Sampling and training run the same kernels, so their log-probs are bit-identical.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn training_and_sampling_log_probs_are_bit_identical() -> Result<(), String> {
+fn training_and_sampling_log_probs_are_bit_identical_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         learned_as_sampled(&config("llama", 64, 3));
         learned_as_sampled(&gemma());

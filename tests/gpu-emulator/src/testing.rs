@@ -1,17 +1,23 @@
-//! Helpers for running a test on the emulated GPU.
+//! Helpers for running a test on the emulated GPU, or on a real one.
 
+use std::error::Error;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 
-use crate::driver::{LOG, MARK, TO_HOST, card::CARD};
+use crate::driver::{LOG, MARK, TO_HOST, call, card::CARD};
 use crate::memory::Counts;
 
-/// The environment variable that is set in a process that runs on the emulated GPU.
-const INSIDE: &str = "TINA_GPU_EMULATOR";
+/// The environment variable that points the tests at a real driver.
+const SWITCH: &str = "TINA_TEST_GPU";
+/// The part of a test's name that selects it for a real GPU.
+const ANY_GPU: &str = "any_gpu";
+const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+/// The environment variable that only the child process of a test has.
+const CHILD: &str = "TINA_TEST_GPU_CHILD";
 /// The line that the child process prints when its test has finished.
-const DONE: &str = "done on the emulated GPU";
+const DONE: &str = "done on the GPU";
 
 /// The emulator can't run real machine code. It accepts a stand-in for a cubin, which is this text
 /// followed by PTX and a NUL byte.
@@ -59,19 +65,55 @@ fn newest_library_in(folder: &Path) -> Option<PathBuf> {
     libraries.max().map(|(_, library)| library)
 }
 
-/// Whether this process runs on the emulated GPU.
-pub fn has_gpu() -> bool {
-    std::env::var_os(INSIDE).is_some()
+/// Whether a test's name says that it also runs on a real GPU. Such a test has one GPU, and uses
+/// none of the emulator's faults, limits or counters.
+pub fn runs_on_any_gpu(test: &str) -> bool {
+    test.contains(ANY_GPU)
 }
 
-/// Runs a test in a child process on the emulated GPU. Any fault that the emulator reports fails
-/// the test, even if the program ignored the error. The emulator is loaded through
-/// `LD_LIBRARY_PATH`, which works only on Linux.
+fn wants_real_gpu() -> Result<bool, String> {
+    match std::env::var_os(SWITCH) {
+        None => Ok(false),
+        Some(value) if value == "real" => Ok(true),
+        Some(value) => Err(format!(
+            "{SWITCH} is {value:?}: set it to `real`, or unset it"
+        )),
+    }
+}
+
+/// Gives a test's process the emulator as its driver, or with `TINA_TEST_GPU=real` the machine's
+/// first visible GPU. A test that needs the emulator then fails, so that it isn't counted as passed.
+pub fn set_driver(command: &mut Command, test: &str) -> Result<(), String> {
+    if !wants_real_gpu()? {
+        let libraries = library_path().map_err(|error| error.to_string())?;
+        command.env("LD_LIBRARY_PATH", libraries);
+        return Ok(());
+    }
+    if !runs_on_any_gpu(test) {
+        return Err(format!(
+            "{test} doesn't run on a real GPU: select tests with the filter `{ANY_GPU}`, or unset {SWITCH}"
+        ));
+    }
+
+    let visible = std::env::var(VISIBLE_DEVICES).unwrap_or_else(|_| "0".to_owned());
+    let first = visible.split(',').next().unwrap_or_default();
+    command.env(VISIBLE_DEVICES, first);
+    Ok(())
+}
+
+/// Whether this is the child process in which [`with_gpu`] runs a test.
+pub fn has_gpu() -> bool {
+    std::env::var_os(CHILD).is_some()
+}
+
+/// Runs a test in a child process on the GPU that [`set_driver`] chooses. Any fault that the
+/// emulator reports fails the test, even if the program ignored the error. The emulator is loaded
+/// through `LD_LIBRARY_PATH`, which works only on Linux.
 ///
 /// ```ignore
 /// #[test]
 /// #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-/// fn adds() -> Result<(), String> {
+/// fn adds_on_any_gpu() -> Result<(), String> {
 ///     with_gpu(|| { /* cudarc */ })
 /// }
 /// ```
@@ -79,7 +121,7 @@ pub fn with_gpu<Test: FnOnce()>(test: Test) -> Result<(), String> {
     with_gpu_where(&[], test)
 }
 
-/// Like [`with_gpu`], with a GPU memory size in megabytes.
+/// Like [`with_gpu`], with the emulated GPU's memory size in megabytes.
 pub fn with_gpu_of<Test: FnOnce()>(megabytes: usize, test: Test) -> Result<(), String> {
     with_gpu_where(&[("TINA_GPU_EMULATOR_MB", &megabytes.to_string())], test)
 }
@@ -96,33 +138,69 @@ pub fn with_gpu_where<Test: FnOnce()>(settings: &[(&str, &str)], test: Test) -> 
     // test's name.
     let path = std::any::type_name::<Test>().trim_end_matches("::{{closure}}");
     let name = path.split_once("::").map_or(path, |(_, name)| name);
-    let run = || {
-        let libraries = library_path()?;
-        let log = libraries.join(name);
-        std::fs::write(&log, "")?;
-        Command::new(std::env::current_exe()?)
-            .args([name, "--exact", "--nocapture", "--include-ignored"])
-            .env(INSIDE, "1")
-            // Tests that run at the same time don't share a GPU.
-            .env(CARD, log.with_extension("memory"))
-            .env(LOG, log)
-            .envs(settings.iter().copied())
-            .env("LD_LIBRARY_PATH", libraries)
-            .output()
-    };
-    let output = run().map_err(|error| format!("{name}: {error}"))?;
+    let output = run_child(name, settings).map_err(|error| format!("{name}: {error}"))?;
+
     let stdout = String::from_utf8_lossy(&output.stdout);
     let reported = String::from_utf8_lossy(&output.stderr);
     eprintln!("{stdout}{reported}");
     let fault = reported.lines().find_map(|line| line.strip_prefix(MARK));
     if !stdout.contains(DONE) {
-        let cause = fault.unwrap_or("the emulator reported no fault");
+        let cause = fault.unwrap_or("see its output");
         return Err(format!("{name} failed; {cause}"));
     }
     match fault {
         None => Ok(()),
         Some(fault) => Err(fault.to_owned()),
     }
+}
+
+fn run_child(test: &str, settings: &[(&str, &str)]) -> Result<Output, Box<dyn Error>> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command
+        .args([test, "--exact", "--nocapture", "--include-ignored"])
+        .env(CHILD, "1");
+    set_driver(&mut command, test)?;
+
+    if !wants_real_gpu()? {
+        // Tests that run at the same time don't share a GPU.
+        let log = library_path()?.join(test);
+        command.env(CARD, log.with_extension("memory"));
+        // A test for any GPU gets no log, so that it also fails on the emulator if it reads one.
+        if !runs_on_any_gpu(test) {
+            std::fs::write(&log, "")?;
+            command.env(LOG, log);
+        }
+    }
+
+    let is_for_emulator = |(name, _): &(&str, &str)| name.starts_with("TINA_GPU_EMULATOR_");
+    if runs_on_any_gpu(test) && settings.iter().any(is_for_emulator) {
+        let error = format!("it configures the emulator, so remove `{ANY_GPU}` from its name");
+        return Err(error.into());
+    }
+    Ok(command.envs(settings.iter().copied()).output()?)
+}
+
+/// Returns the total number of bytes read from the allocation at this address, counting repeated
+/// reads. Call it inside [`with_gpu`].
+pub fn bytes_loaded(address: u64) -> Result<u64, libloading::Error> {
+    // SAFETY: the library is this crate, which exports the function with this signature.
+    unsafe {
+        let driver = libloading::Library::new("libcuda.so")?;
+        let function = driver.get::<extern "C" fn(u64) -> u64>(b"tinaBytesLoaded")?;
+        Ok(function(address))
+    }
+}
+
+/// Implements [`bytes_loaded`] in the copy of this crate that is loaded as the driver. An unknown
+/// address is reported as a fault.
+#[unsafe(no_mangle)]
+extern "C" fn tinaBytesLoaded(address: u64) -> u64 {
+    let mut bytes = 0;
+    call("tinaBytesLoaded", |driver| {
+        bytes = driver.memory.loaded(address)?;
+        Ok(())
+    });
+    bytes
 }
 
 /// Makes one allocation of GPU memory and its retry fail, after `successes` more have succeeded.

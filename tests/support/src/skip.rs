@@ -4,18 +4,22 @@ use std::{env, fmt::Display, process::Command};
 
 /// CI sets this environment variable, because it has everything that the tests need.
 const NO_SKIP: &str = "TINA_NO_SKIP";
+/// A run on a real GPU must not report a skipped test as passed.
+const REAL_GPU: &str = "TINA_TEST_GPU";
 
 /// Prints why the test is skipped. The caller must then return from the test.
 ///
 /// # Panics
 ///
-/// Fails the test instead if `TINA_NO_SKIP` is set.
+/// Fails the test instead if `TINA_NO_SKIP` or `TINA_TEST_GPU` is set.
 #[track_caller]
 pub fn skip(reason: impl Display) {
-    assert!(
-        env::var_os(NO_SKIP).is_none(),
-        "{NO_SKIP} is set, and the test can't run: {reason}"
-    );
+    for variable in [NO_SKIP, REAL_GPU] {
+        assert!(
+            env::var_os(variable).is_none(),
+            "{variable} is set, and the test can't run: {reason}"
+        );
+    }
     eprintln!("skipped: {reason}");
 }
 
@@ -52,8 +56,12 @@ mod tests {
         assert!(allowed.status.success());
         assert!(String::from_utf8_lossy(&allowed.stderr).contains("skipped: there is no moon"));
 
-        let forbidden = child.env(NO_SKIP, "1").output().unwrap();
-        assert!(!forbidden.status.success());
-        assert!(String::from_utf8_lossy(&forbidden.stderr).contains("can't run: there is no moon"));
+        for (variable, value) in [(NO_SKIP, "1"), (REAL_GPU, "real")] {
+            let forbidden = child.env(variable, value).output().unwrap();
+            assert!(!forbidden.status.success());
+            let error = String::from_utf8_lossy(&forbidden.stderr);
+            assert!(error.contains("can't run: there is no moon"));
+            child.env_remove(variable);
+        }
     }
 }

@@ -269,13 +269,14 @@ pub(super) fn compare_on_torch(config: &ModelConfig, weights: &dyn Weights) {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn the_cuda_backend_distils_like_the_cpu() -> Result<(), String> {
+fn the_cuda_backend_distils_like_the_cpu_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare_on_gpu(203, Dtype::Bf16, &all_kinds(203)))
 }
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_the_cuda_backend_distils_in_chunks_and_with_a_large_vocabulary() -> Result<(), String> {
+fn slow_the_cuda_backend_distils_in_chunks_and_with_a_large_vocabulary_on_any_gpu()
+-> Result<(), String> {
     with_gpu(|| {
         // A chunk has 256 targets.
         let two_chunks = Setting {

@@ -1,5 +1,6 @@
 //! Tests the inference engine on a tiny random model.
 
+mod any_gpu;
 mod drafts;
 mod gpu;
 mod grammar;

@@ -222,7 +222,7 @@ fn held_after_each(decoder: &Decoder, passes: &[Pass], memory: Option<usize>) ->
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
-fn a_step_allocates_once_for_its_largest_pass() -> Result<(), String> {
+fn a_step_allocates_once_for_its_largest_pass_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
         let decoder = decoder();
         let large = half(&pass());

@@ -3,6 +3,7 @@
 use std::f64::consts::LOG2_E;
 
 use half::bf16;
+use tina_gpu_emulator::{bytes_loaded, with_gpu};
 
 use crate::gpu::{Gpu, LinearInput, Parameters, SPLIT, halves, numbers};
 
@@ -395,43 +396,54 @@ fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
 }
 
 #[test]
-fn draft_tokens_that_fit_in_one_mma_share_their_read_of_the_kv_cache() {
-    let bytes_loaded = |model, tokens: usize| {
-        let mut engine = Engine::new(model, 64, 1);
-        engine.has_drafts = true;
-        engine.step(
-            &(50..50 + tokens)
-                .map(|position| (0, position))
-                .collect::<Vec<_>>(),
-            false,
-        );
-        engine.gpu.loaded(engine.pages)
-    };
-    for (model, per_block) in [(&QWEN2, 2), (&SMOLLM2, 5)] {
-        let one = bytes_loaded(model, 1);
-        assert!(one > 0);
-        assert_eq!(bytes_loaded(model, per_block), one);
-        assert_eq!(bytes_loaded(model, per_block + 1), 2 * one);
-    }
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn draft_tokens_that_fit_in_one_mma_share_their_read_of_the_kv_cache() -> Result<(), String> {
+    with_gpu(|| {
+        let kv_bytes_loaded = |model, tokens: usize| {
+            let mut engine = Engine::new(model, 64, 1);
+            engine.has_drafts = true;
+            engine.step(
+                &(50..50 + tokens)
+                    .map(|position| (0, position))
+                    .collect::<Vec<_>>(),
+                false,
+            );
+            bytes_loaded(engine.pages).unwrap()
+        };
+        for (model, per_block) in [(&QWEN2, 2), (&SMOLLM2, 5)] {
+            let one = kv_bytes_loaded(model, 1);
+            assert!(one > 0);
+            assert_eq!(kv_bytes_loaded(model, per_block), one);
+            assert_eq!(kv_bytes_loaded(model, per_block + 1), 2 * one);
+        }
+    })
 }
 
 #[test]
-fn paged_attention_matches_the_reference() {
-    check(&SMOLLM2, 530, 1);
-    check(&QWEN2, 270, 3);
-    check(&QWEN3, 20, 1);
-    check(&GEMMA3, 530, 2);
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn paged_attention_matches_the_reference_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        check(&SMOLLM2, 530, 1);
+        check(&QWEN2, 270, 3);
+        check(&QWEN3, 20, 1);
+        check(&GEMMA3, 530, 2);
+    })
 }
 
 #[test]
-fn rows_without_a_token_give_zeros() {
-    for step in [
-        &[(0, 0), (1, NOWHERE)][..],
-        &[(0, 0), (0, 1), (1, NOWHERE), (2, NOWHERE)],
-    ] {
-        let mut engine = Engine::new(&SMOLLM2, 32, 1);
-        let out = engine.step(step, false);
-        let (row, empty) = out.split_at(out.len() / 2);
-        assert!(row.iter().any(|x| x.to_f32() != 0.0) && empty.iter().all(|x| x.to_f32() == 0.0));
-    }
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn rows_without_a_token_give_zeros_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        for step in [
+            &[(0, 0), (1, NOWHERE)][..],
+            &[(0, 0), (0, 1), (1, NOWHERE), (2, NOWHERE)],
+        ] {
+            let mut engine = Engine::new(&SMOLLM2, 32, 1);
+            let out = engine.step(step, false);
+            let (row, empty) = out.split_at(out.len() / 2);
+            assert!(
+                row.iter().any(|x| x.to_f32() != 0.0) && empty.iter().all(|x| x.to_f32() == 0.0)
+            );
+        }
+    })
 }

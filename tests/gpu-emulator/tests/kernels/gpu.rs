@@ -1,17 +1,14 @@
 //! Fixtures for the kernel tests: device memory, kernel parameters and test data.
+#![allow(unsafe_code, reason = "cudarc can't check a kernel's parameters")]
 
-use std::sync::LazyLock;
+use std::collections::HashMap;
+use std::sync::Arc;
 
+use cudarc::driver::{CudaSlice, CudaStream, DevicePtr, result};
 use half::bf16;
-use tina_gpu_emulator::{Launch, Memory, Module, run};
 
-use crate::ptx;
+use crate::modules::{CONTEXT, module_with};
 
-/// All tests share the parsed kernels, because parsing takes longer than most launches.
-static MODULE: LazyLock<Module> = LazyLock::new(|| {
-    let texts: Vec<&str> = ptx::PORTABLE.iter().map(|module| module.text).collect();
-    Module::new(&texts.concat()).unwrap()
-});
 /// `SLICE` is the number of columns of x that one thread block processes, and the next constant is
 /// the number of rows.
 const SLICE: usize = 256;
@@ -60,49 +57,50 @@ impl Parameters {
     }
 }
 
-/// An emulated GPU with Tina's kernels loaded.
+/// The test's GPU, emulated or real. Its allocations last until it is dropped.
 pub(crate) struct Gpu {
-    memory: Memory,
-    stream: usize,
+    stream: Arc<CudaStream>,
+    allocations: HashMap<u64, CudaSlice<u8>>,
 }
 
 impl Gpu {
     pub(crate) fn new() -> Self {
-        let mut memory = Memory::default();
-        let stream = memory.streams.create();
-        Self { memory, stream }
+        Self {
+            stream: CONTEXT.new_stream().unwrap(),
+            allocations: HashMap::new(),
+        }
+    }
+
+    fn keep(&mut self, allocation: CudaSlice<u8>) -> u64 {
+        let (address, _) = allocation.device_ptr(&self.stream);
+        self.allocations.insert(address, allocation);
+        address
     }
 
     /// Allocates device memory and fills it with these values.
     pub(crate) fn put<T: Number>(&mut self, values: &[T]) -> u64 {
         let bytes: Vec<u8> = values.iter().flat_map(|value| value.bytes()).collect();
-        let address = self.memory.allocate(bytes.len());
-        self.memory.begin(self.stream, 1, &"put".into());
-        self.memory
-            .write(address, bytes.len())
-            .unwrap()
-            .copy_from_slice(&bytes);
-        address
+        self.keep(self.stream.clone_htod(&bytes).unwrap())
     }
 
     /// Allocates uninitialized device memory.
     pub(crate) fn room<T>(&mut self, len: usize) -> u64 {
-        self.memory.allocate(len * size_of::<T>())
+        // The driver refuses to allocate 0 bytes.
+        let bytes = (len * size_of::<T>()).max(1);
+        // SAFETY: any bits are valid bytes, and the emulator reports a read before the first write.
+        let allocation = unsafe { self.stream.alloc(bytes) };
+        self.keep(allocation.unwrap())
     }
 
+    /// Copies the first `len` values of an allocation to the host.
     pub(crate) fn get<T: Number>(&mut self, address: u64, len: usize) -> Vec<T> {
-        self.memory.begin(self.stream, 1, &"get".into());
-        let bytes = self.memory.read(address, len * size_of::<T>()).unwrap();
+        let start = self.allocations[&address].slice(..len * size_of::<T>());
+        let bytes = self.stream.clone_dtoh(&start).unwrap();
+        self.stream.synchronize().unwrap();
         bytes.chunks_exact(size_of::<T>()).map(T::new).collect()
     }
 
-    /// Returns the total number of bytes read from the allocation at this address, counting
-    /// repeated reads.
-    pub(crate) fn loaded(&self, address: u64) -> u64 {
-        self.memory.loaded(address).unwrap()
-    }
-
-    /// Runs a kernel, and panics if the emulator detects a fault.
+    /// Runs a kernel to its end, and panics if it faults.
     pub(crate) fn launch(
         &mut self,
         name: &str,
@@ -110,17 +108,26 @@ impl Gpu {
         threads: u32,
         parameters: Parameters,
     ) {
-        let kernel = MODULE.kernel(name).unwrap();
-        let grid = grid.map(|blocks| blocks as u32);
-        let launch = Launch {
-            grid,
-            block: [threads, 1, 1],
-            shared: 0,
-            parameters: parameters.0,
-        };
-        if let Err(fault) = run(&mut self.memory, self.stream, kernel, &launch) {
-            panic!("{fault}");
-        }
+        let module = module_with(name);
+        let function = module.on_gpu.load_function(name).unwrap();
+        let signature = module.parsed.kernel(name).unwrap();
+
+        // The last struct may lack its trailing padding.
+        let mut bytes = parameters.0;
+        let padding = signature.parameter_bytes().checked_sub(bytes.len());
+        assert!(matches!(padding, Some(0 | 4)), "{name} has other parameters");
+        bytes.resize(signature.parameter_bytes(), 0);
+        let start = bytes.as_mut_ptr();
+        let offsets = signature.parameters.iter().map(|(offset, _)| *offset);
+        let mut pointers = Vec::from_iter(offsets.map(|at| start.wrapping_add(at).cast()));
+
+        let grid = grid.map(|blocks| blocks as u32).into();
+        let (function, stream) = (function.cu_function(), self.stream.cu_stream());
+        // SAFETY: there is a pointer for each parameter of the kernel's signature, and `bytes` has
+        // room for all of them.
+        unsafe { result::launch_kernel(function, grid, (threads, 1, 1), 0, stream, &mut pointers) }
+            .expect(name);
+        self.stream.synchronize().expect(name);
     }
 }
 

@@ -2,6 +2,7 @@
 //! and values that its queries attend to, so more queries per block mean fewer loads.
 
 use half::bf16;
+use tina_gpu_emulator::{bytes_loaded, with_gpu};
 
 use crate::gpu::{Gpu, Parameters};
 
@@ -108,17 +109,20 @@ fn counted(tokens: usize) -> u64 {
         );
         gpu.launch(&name, grid, 256, parameters);
     }
-    gpu.loaded(cache) + gpu.loaded(packed)
+    bytes_loaded(cache).unwrap() + bytes_loaded(packed).unwrap()
 }
 
 /// Loads are proportional to the number of sequences, so one sequence represents a batch of 4 x
 /// 4,096 tokens. Emulating that would take hours, so the test validates `Tiles::loads` on a short
 /// sequence and then uses the formula.
 #[test]
-fn attention_loads_a_quarter_of_the_keys_and_values_that_it_did() {
-    // The emulator measured this value with the kernels of commit b4f79bc.
-    assert_eq!(REFERENCE.loads(150), 11_796_480);
-    assert_eq!(NOW.loads(150), counted(150));
-    let (now, before) = (NOW.loads(4096), REFERENCE.loads(4096));
-    assert!(4 * now <= before, "{now} bytes, {before} before");
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn attention_loads_a_quarter_of_the_keys_and_values_that_it_did() -> Result<(), String> {
+    with_gpu(|| {
+        // The emulator measured this value with the kernels of commit b4f79bc.
+        assert_eq!(REFERENCE.loads(150), 11_796_480);
+        assert_eq!(NOW.loads(150), counted(150));
+        let (now, before) = (NOW.loads(4096), REFERENCE.loads(4096));
+        assert!(4 * now <= before, "{now} bytes, {before} before");
+    })
 }

@@ -1,4 +1,4 @@
-//! Runs Tina's shipped GPU kernels on the emulator, and compares each with an f64 reference.
+//! Runs Tina's shipped GPU kernels on the emulator or on a card, and compares each with an f64 reference.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -10,9 +10,11 @@ mod attention;
 mod dropout;
 mod gpu;
 mod loads;
+mod modules;
 #[allow(dead_code, reason = "the tests need only the portable kernels")]
 #[path = "../../../../crates/model/src/cuda/ptx/mod.rs"]
 mod ptx;
 mod rows;
 mod sampling;
+mod switch;
 mod training;

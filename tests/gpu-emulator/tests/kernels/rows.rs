@@ -2,30 +2,34 @@
 //! Qwen2.5-1.5B.
 
 use half::bf16;
+use tina_gpu_emulator::with_gpu;
 
 use crate::gpu::{Gpu, LinearInput, Parameters, halves, numbers};
 
 #[test]
-fn embedding_rows_become_the_residual_stream() {
-    let (mut gpu, hidden) = (Gpu::new(), 576);
-    let embedding = numbers(1, 5 * hidden, 1.0);
-    let (tokens, table) = (gpu.put(&[4, -1, 2]), gpu.put(&halves(&embedding)));
-    let h = gpu.room::<f32>(3 * hidden);
-    let parameters = Parameters::default()
-        .and(tokens)
-        .and(table)
-        .and(h)
-        .and(hidden as i32)
-        .and(2f32);
-    gpu.launch("embedding", [3, 1, 1], 128, parameters);
-    let row = |token: usize| -> Vec<f32> {
-        let row = &embedding[token * hidden..(token + 1) * hidden];
-        row.iter().map(|x| 2.0 * x).collect()
-    };
-    assert_eq!(
-        gpu.get::<f32>(h, 3 * hidden),
-        [row(4), vec![0.0; hidden], row(2)].concat()
-    );
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn embedding_rows_become_the_residual_stream_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let (mut gpu, hidden) = (Gpu::new(), 576);
+        let embedding = numbers(1, 5 * hidden, 1.0);
+        let (tokens, table) = (gpu.put(&[4, -1, 2]), gpu.put(&halves(&embedding)));
+        let h = gpu.room::<f32>(3 * hidden);
+        let parameters = Parameters::default()
+            .and(tokens)
+            .and(table)
+            .and(h)
+            .and(hidden as i32)
+            .and(2f32);
+        gpu.launch("embedding", [3, 1, 1], 128, parameters);
+        let row = |token: usize| -> Vec<f32> {
+            let row = &embedding[token * hidden..(token + 1) * hidden];
+            row.iter().map(|x| 2.0 * x).collect()
+        };
+        assert_eq!(
+            gpu.get::<f32>(h, 3 * hidden),
+            [row(4), vec![0.0; hidden], row(2)].concat()
+        );
+    })
 }
 
 /// Checks RMSNorm of `h`, `[rows, inner]`, and the fused x Aᵀ. `which` selects the rows, and
@@ -54,25 +58,33 @@ fn norm(h: &[f32], which: Option<&[i32]>, inner: usize, lora_columns: usize) -> 
 }
 
 #[test]
-fn a_norm_also_writes_the_lora_hidden_state() {
-    for (rows, inner, lora_columns) in [(1, 576, 64), (19, 576, 0), (18, 1536, 128), (3, 64, 192)] {
-        let h = numbers(3, rows * inner, 30.0);
-        let all = norm(&h, None, inner, lora_columns);
-        // Check batch invariance: a row must give the same bits in a batch of one as in the full
-        // batch.
-        let last = norm(&h[(rows - 1) * inner..], None, inner, lora_columns);
-        assert_eq!(all[(rows - 1) * (inner + lora_columns)..], last);
-    }
-    norm(&numbers(3, 5 * 576, 30.0), Some(&[4, 0]), 576, 0);
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_norm_also_writes_the_lora_hidden_state_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        for (rows, inner, lora_columns) in
+            [(1, 576, 64), (19, 576, 0), (18, 1536, 128), (3, 64, 192)]
+        {
+            let h = numbers(3, rows * inner, 30.0);
+            let all = norm(&h, None, inner, lora_columns);
+            // Check batch invariance: a row must give the same bits in a batch of one as in the full
+            // batch.
+            let last = norm(&h[(rows - 1) * inner..], None, inner, lora_columns);
+            assert_eq!(all[(rows - 1) * (inner + lora_columns)..], last);
+        }
+        norm(&numbers(3, 5 * 576, 30.0), Some(&[4, 0]), 576, 0);
+    })
 }
 
 #[test]
-fn the_mlps_gate_also_writes_the_lora_hidden_state() {
-    gate("silu_and_mul", |x| x / (1.0 + (-x).exp()));
-    gate("gelu_and_mul", |x| {
-        let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
-        0.5 * x * (1.0 + inner.tanh())
-    });
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn the_mlps_gate_also_writes_the_lora_hidden_state_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        gate("silu_and_mul", |x| x / (1.0 + (-x).exp()));
+        gate("gelu_and_mul", |x| {
+            let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
+            0.5 * x * (1.0 + inner.tanh())
+        });
+    })
 }
 
 fn gate(kernel: &str, activation: fn(f64) -> f64) {

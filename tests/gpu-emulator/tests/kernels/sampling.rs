@@ -1,6 +1,8 @@
 //! Compares the sampling kernel `sample_tokens` with a reference that follows
 //! crates/kernels/src/distribution.rs, using f64 and a full sort.
 
+use tina_gpu_emulator::with_gpu;
+
 use crate::gpu::{Gpu, Parameters, numbers};
 
 /// Mirrors the struct `SamplingParams` in sampling.cuh.
@@ -127,103 +129,112 @@ fn check(vocabulary: usize, scale: f32, distributions: &[Distribution]) {
 }
 
 #[test]
-fn tokens_are_sampled_as_on_a_cpu() {
-    let mut all = Vec::new();
-    for uniform in [0.0, 0.37, 0.999] {
-        let plain = Distribution { uniform, ..PLAIN };
-        all.extend([
-            plain,
-            Distribution {
-                temperature: 0.0,
-                ..plain
-            },
-            Distribution {
-                temperature: 0.6,
-                top_p: 0.95,
-                ..plain
-            },
-            Distribution {
-                temperature: 1.5,
-                top_k: 20,
-                ..plain
-            },
-            Distribution {
-                top_k: 50,
-                top_p: 0.8,
-                ..plain
-            },
-            Distribution {
-                min_p: 0.05,
-                ..plain
-            },
-            Distribution {
-                min_p: 0.01,
-                top_k: 30,
-                top_p: 0.5,
-                ..plain
-            },
-        ]);
-    }
-    check(5003, 12.0, &all);
-    // When all logits are equal, top-k keeps the lowest ids.
-    check(
-        1000,
-        0.0,
-        &[
-            Distribution {
-                top_k: 10,
-                uniform: 0.99,
-                ..PLAIN
-            },
-            PLAIN,
-        ],
-    );
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn tokens_are_sampled_as_on_a_cpu_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let mut all = Vec::new();
+        for uniform in [0.0, 0.37, 0.999] {
+            let plain = Distribution { uniform, ..PLAIN };
+            all.extend([
+                plain,
+                Distribution {
+                    temperature: 0.0,
+                    ..plain
+                },
+                Distribution {
+                    temperature: 0.6,
+                    top_p: 0.95,
+                    ..plain
+                },
+                Distribution {
+                    temperature: 1.5,
+                    top_k: 20,
+                    ..plain
+                },
+                Distribution {
+                    top_k: 50,
+                    top_p: 0.8,
+                    ..plain
+                },
+                Distribution {
+                    min_p: 0.05,
+                    ..plain
+                },
+                Distribution {
+                    min_p: 0.01,
+                    top_k: 30,
+                    top_p: 0.5,
+                    ..plain
+                },
+            ]);
+        }
+        check(5003, 12.0, &all);
+        // When all logits are equal, top-k keeps the lowest ids.
+        check(
+            1000,
+            0.0,
+            &[
+                Distribution {
+                    top_k: 10,
+                    uniform: 0.99,
+                    ..PLAIN
+                },
+                PLAIN,
+            ],
+        );
+    })
 }
 
 #[test]
-fn a_named_token_is_scored() {
-    let named = Distribution { token: 77, ..PLAIN };
-    check(
-        49152,
-        12.0,
-        &[
-            named,
-            Distribution { top_k: 5, ..named },
-            Distribution {
-                temperature: 0.0,
-                ..named
-            },
-        ],
-    );
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_named_token_is_scored_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let named = Distribution { token: 77, ..PLAIN };
+        check(
+            49152,
+            12.0,
+            &[
+                named,
+                Distribution { top_k: 5, ..named },
+                Distribution {
+                    temperature: 0.0,
+                    ..named
+                },
+            ],
+        );
+    })
 }
 
 #[test]
-fn tokens_that_a_grammar_forbids_get_no_probability() {
-    let (mut gpu, vocabulary, rows) = (Gpu::new(), 300, 2);
-    let words = 300_usize.div_ceil(32);
-    let before = numbers(5, rows * vocabulary, 1.0);
-    // The first row allows every third token, and the second row allows all the others.
-    let bits = (0..rows * words * 32)
-        .map(|bit| ((bit % (words * 32)).is_multiple_of(3)) == (bit < words * 32));
-    let bits: Vec<bool> = bits.collect();
-    let word = |bits: &[bool; 32]| (0..32).map(|at| i32::from(bits[at]) << at).sum::<i32>();
-    let allowed: Vec<i32> = bits.as_chunks().0.iter().map(word).collect();
-    let logits = gpu.put(&before);
-    let parameters = Parameters::default().and(logits).and(gpu.put(&allowed));
-    let parameters = parameters.and(vocabulary as i32).and(words as i32);
-    gpu.launch(
-        "apply_token_bitmask",
-        [vocabulary.div_ceil(256), rows, 1],
-        256,
-        parameters,
-    );
-    for (at, (after, before)) in gpu
-        .get::<f32>(logits, before.len())
-        .iter()
-        .zip(&before)
-        .enumerate()
-    {
-        let is_allowed = bits[at / vocabulary * words * 32 + at % vocabulary];
-        assert_eq!(*after, if is_allowed { *before } else { -1e20 }, "{at}");
-    }
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn tokens_that_a_grammar_forbids_get_no_probability_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let (mut gpu, vocabulary, rows) = (Gpu::new(), 300, 2);
+        let words = 300_usize.div_ceil(32);
+        let before = numbers(5, rows * vocabulary, 1.0);
+        // The first row allows every third token, and the second row allows all the others.
+        let bits = (0..rows * words * 32)
+            .map(|bit| ((bit % (words * 32)).is_multiple_of(3)) == (bit < words * 32));
+        let bits: Vec<bool> = bits.collect();
+        let word = |bits: &[bool; 32]| (0..32).map(|at| i32::from(bits[at]) << at).sum::<i32>();
+        let allowed: Vec<i32> = bits.as_chunks().0.iter().map(word).collect();
+        let logits = gpu.put(&before);
+        let parameters = Parameters::default().and(logits).and(gpu.put(&allowed));
+        let parameters = parameters.and(vocabulary as i32).and(words as i32);
+        gpu.launch(
+            "apply_token_bitmask",
+            [vocabulary.div_ceil(256), rows, 1],
+            256,
+            parameters,
+        );
+        for (at, (after, before)) in gpu
+            .get::<f32>(logits, before.len())
+            .iter()
+            .zip(&before)
+            .enumerate()
+        {
+            let is_allowed = bits[at / vocabulary * words * 32 + at % vocabulary];
+            assert_eq!(*after, if is_allowed { *before } else { -1e20 }, "{at}");
+        }
+    })
 }

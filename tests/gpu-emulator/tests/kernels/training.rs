@@ -3,6 +3,7 @@
 use std::f64::consts::LN_2;
 
 use half::bf16;
+use tina_gpu_emulator::with_gpu;
 
 use crate::gpu::{Gpu, Parameters, close, halves, numbers};
 
@@ -41,112 +42,121 @@ fn norm(x: &[f64], weight: &[f64]) -> Vec<f64> {
 }
 
 #[test]
-fn norm_backward_accumulates_into_the_residual_gradient() {
-    let (rows, inner, lora_columns) = (5, 192, 16);
-    let (h, weight) = (numbers(1, rows * inner, 3.0), numbers(2, inner, 2.0));
-    let dx = numbers(3, rows * (inner + lora_columns), 1.0);
-    let before = numbers(4, rows * inner, 1.0);
-    let expected = h
-        .chunks_exact(inner)
-        .zip(dx.chunks_exact(inner + lora_columns));
-    let expected = expected
-        .flat_map(|(h, d)| gradient(&wide(h), &wide(&d[..inner]), |x| norm(x, &wide(&weight))));
-    let expected: Vec<f64> = expected.collect();
-    for begins in [true, false] {
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn norm_backward_accumulates_into_the_residual_gradient_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let (rows, inner, lora_columns) = (5, 192, 16);
+        let (h, weight) = (numbers(1, rows * inner, 3.0), numbers(2, inner, 2.0));
+        let dx = numbers(3, rows * (inner + lora_columns), 1.0);
+        let before = numbers(4, rows * inner, 1.0);
+        let expected = h
+            .chunks_exact(inner)
+            .zip(dx.chunks_exact(inner + lora_columns));
+        let expected = expected
+            .flat_map(|(h, d)| gradient(&wide(h), &wide(&d[..inner]), |x| norm(x, &wide(&weight))));
+        let expected: Vec<f64> = expected.collect();
+        for begins in [true, false] {
+            let mut gpu = Gpu::new();
+            let d = if begins {
+                gpu.room::<f32>(rows * inner)
+            } else {
+                gpu.put(&before)
+            };
+            let half = gpu.room::<bf16>(rows * inner);
+            let parameters = Parameters::default()
+                .and(gpu.put(&h))
+                .and(gpu.put(&weight))
+                .and(1e-5f32)
+                .and(gpu.put(&halves(&dx)))
+                .and(lora_columns as i32)
+                .and(d)
+                .and(half)
+                .and(rows as i32)
+                .and(inner as i32)
+                .and(i32::from(begins));
+            gpu.launch(
+                "rms_norm_backward",
+                [rows.div_ceil(4), 1, 1],
+                128,
+                parameters,
+            );
+            let sum = expected.iter().zip(&before);
+            let sum: Vec<f64> = sum
+                .map(|(e, b)| e + if begins { 0.0 } else { f64::from(*b) })
+                .collect();
+            close(&wide(&gpu.get::<f32>(d, rows * inner)), &sum, 1e-5);
+            let half = from_bf16(&gpu.get::<bf16>(half, rows * inner));
+            close(&half, &sum, 0.004);
+        }
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn output_norm_forward_and_backward_match_the_reference_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let (rows, inner) = (5, 192);
+        // The offset gives the weights more precision than bf16 can represent.
+        let weight = numbers(2, inner, 2.0)
+            .into_iter()
+            .map(|weight| weight + 0.001);
+        let (x, weight) = (numbers(1, rows * inner, 3.0), weight.collect::<Vec<f32>>());
+        let before = numbers(3, rows * inner, 1.0);
+        let d = numbers(4, rows * inner, 1.0);
         let mut gpu = Gpu::new();
-        let d = if begins {
-            gpu.room::<f32>(rows * inner)
-        } else {
-            gpu.put(&before)
-        };
-        let half = gpu.room::<bf16>(rows * inner);
-        let parameters = Parameters::default()
-            .and(gpu.put(&h))
-            .and(gpu.put(&weight))
-            .and(1e-5f32)
-            .and(gpu.put(&halves(&dx)))
-            .and(lora_columns as i32)
-            .and(d)
-            .and(half)
-            .and(rows as i32)
-            .and(inner as i32)
-            .and(i32::from(begins));
-        gpu.launch(
-            "rms_norm_backward",
-            [rows.div_ceil(4), 1, 1],
-            128,
-            parameters,
+        let (next, dx) = (
+            gpu.room::<f32>(rows * inner),
+            gpu.room::<bf16>(rows * inner),
         );
-        let sum = expected.iter().zip(&before);
-        let sum: Vec<f64> = sum
-            .map(|(e, b)| e + if begins { 0.0 } else { f64::from(*b) })
-            .collect();
-        close(&wide(&gpu.get::<f32>(d, rows * inner)), &sum, 1e-5);
-        let half = from_bf16(&gpu.get::<bf16>(half, rows * inner));
-        close(&half, &sum, 0.004);
-    }
+        let of_norm = Parameters::default()
+            .and(gpu.put(&x))
+            .and(gpu.put(&weight))
+            .and(1e-5f32);
+        let forward = of_norm.clone().and(gpu.put(&before)).and(next);
+        let backward = of_norm.and(gpu.put(&d)).and(dx);
+        for (name, parameters) in [
+            ("rms_norm_residual", forward),
+            ("rms_norm_residual_backward", backward),
+        ] {
+            let parameters = parameters.and(rows as i32).and(inner as i32);
+            gpu.launch(name, [rows.div_ceil(4), 1, 1], 128, parameters);
+        }
+        let rows_of =
+            |values: &[f32]| -> Vec<Vec<f64>> { values.chunks_exact(inner).map(wide).collect() };
+        let (x, before, d) = (rows_of(&x), rows_of(&before), rows_of(&d));
+        let weight = wide(&weight);
+        let sums = x.iter().zip(&before).flat_map(|(x, before)| {
+            let normed = norm(x, &weight).into_iter();
+            normed
+                .zip(before)
+                .map(|(x, before)| x + before)
+                .collect::<Vec<_>>()
+        });
+        close(
+            &wide(&gpu.get::<f32>(next, rows * inner)),
+            &sums.collect::<Vec<_>>(),
+            1e-5,
+        );
+        let slopes = x.iter().zip(&d);
+        let slopes = slopes.flat_map(|(x, d)| gradient(x, d, |x| norm(x, &weight)));
+        close(
+            &from_bf16(&gpu.get::<bf16>(dx, rows * inner)),
+            &slopes.collect::<Vec<_>>(),
+            0.004,
+        );
+    })
 }
 
 #[test]
-fn output_norm_forward_and_backward_match_the_reference() {
-    let (rows, inner) = (5, 192);
-    // The offset gives the weights more precision than bf16 can represent.
-    let weight = numbers(2, inner, 2.0)
-        .into_iter()
-        .map(|weight| weight + 0.001);
-    let (x, weight) = (numbers(1, rows * inner, 3.0), weight.collect::<Vec<f32>>());
-    let before = numbers(3, rows * inner, 1.0);
-    let d = numbers(4, rows * inner, 1.0);
-    let mut gpu = Gpu::new();
-    let (next, dx) = (
-        gpu.room::<f32>(rows * inner),
-        gpu.room::<bf16>(rows * inner),
-    );
-    let of_norm = Parameters::default()
-        .and(gpu.put(&x))
-        .and(gpu.put(&weight))
-        .and(1e-5f32);
-    let forward = of_norm.clone().and(gpu.put(&before)).and(next);
-    let backward = of_norm.and(gpu.put(&d)).and(dx);
-    for (name, parameters) in [
-        ("rms_norm_residual", forward),
-        ("rms_norm_residual_backward", backward),
-    ] {
-        let parameters = parameters.and(rows as i32).and(inner as i32);
-        gpu.launch(name, [rows.div_ceil(4), 1, 1], 128, parameters);
-    }
-    let rows_of =
-        |values: &[f32]| -> Vec<Vec<f64>> { values.chunks_exact(inner).map(wide).collect() };
-    let (x, before, d) = (rows_of(&x), rows_of(&before), rows_of(&d));
-    let weight = wide(&weight);
-    let sums = x.iter().zip(&before).flat_map(|(x, before)| {
-        let normed = norm(x, &weight).into_iter();
-        normed
-            .zip(before)
-            .map(|(x, before)| x + before)
-            .collect::<Vec<_>>()
-    });
-    close(
-        &wide(&gpu.get::<f32>(next, rows * inner)),
-        &sums.collect::<Vec<_>>(),
-        1e-5,
-    );
-    let slopes = x.iter().zip(&d);
-    let slopes = slopes.flat_map(|(x, d)| gradient(x, d, |x| norm(x, &weight)));
-    close(
-        &from_bf16(&gpu.get::<bf16>(dx, rows * inner)),
-        &slopes.collect::<Vec<_>>(),
-        0.004,
-    );
-}
-
-#[test]
-fn gated_activation_backward_is_correct_in_place() {
-    gate_back("silu_and_mul_backward", |x| x / (1.0 + (-x).exp()));
-    gate_back("gelu_and_mul_backward", |x| {
-        let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
-        0.5 * x * (1.0 + inner.tanh())
-    });
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn gated_activation_backward_is_correct_in_place_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        gate_back("silu_and_mul_backward", |x| x / (1.0 + (-x).exp()));
+        gate_back("gelu_and_mul_backward", |x| {
+            let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
+            0.5 * x * (1.0 + inner.tanh())
+        });
+    })
 }
 
 fn gate_back(kernel: &str, activation: fn(f64) -> f64) {
@@ -261,10 +271,13 @@ fn rotate(width: usize, norms: bool) {
 }
 
 #[test]
-fn rope_backward_matches_finite_differences() {
-    rotate(64, false);
-    rotate(128, true);
-    rotate(256, true);
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn rope_backward_matches_finite_differences_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        rotate(64, false);
+        rotate(128, true);
+        rotate(256, true);
+    })
 }
 
 /// A segment of a packed batch: its first row, its length, and the prompt that it continues.
@@ -391,16 +404,22 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
 }
 
 #[test]
-fn attention_backward_handles_shared_prompts() {
-    attend(3, 1, 64, 0);
-    attend(2, 2, 128, 0);
-    attend(2, 1, 256, 0);
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn attention_backward_handles_shared_prompts_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        attend(3, 1, 64, 0);
+        attend(2, 2, 128, 0);
+        attend(2, 1, 256, 0);
+    })
 }
 
 #[test]
-fn attention_backward_handles_sliding_windows() {
-    attend(2, 2, 64, 30);
-    attend(2, 1, 256, 141);
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn attention_backward_handles_sliding_windows_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        attend(2, 2, 64, 30);
+        attend(2, 1, 256, 141);
+    })
 }
 
 /// Checks the log-prob, entropy and gradient of one token per row, with top-k truncation.
@@ -451,7 +470,10 @@ fn score(vocabulary: usize, temperature: f32, top_k: usize, tokens: &[i32]) {
 }
 
 #[test]
-fn the_log_prob_kernel_also_writes_the_gradient() {
-    score(5003, 0.7, 0, &[3, 4999]);
-    score(1000, 1.0, 20, &[3, 700]);
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn the_log_prob_kernel_also_writes_the_gradient_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        score(5003, 0.7, 0, &[3, 4999]);
+        score(1000, 1.0, 20, &[3, 700]);
+    })
 }
