@@ -11,7 +11,7 @@
 use std::{sync::Arc, time::Instant};
 
 use tina_metrics::{Metric, Metrics, wire};
-use tina_model::Dropout;
+use tina_model::{Decoder, Dropout};
 use tina_proto::v1::{LogprobsApart, PolicyVersion, StepResult};
 use tina_trainer::{
     ForwardOutput, Loss, Optimizer, Progress, Snapshot, TrainError, TrainingSequence,
@@ -101,6 +101,7 @@ impl LearnerRun {
         let mut metrics = outcome.metrics;
         metrics.set(Metric::HeldOutLoss, self.held_out_loss(batch)?);
         metrics.set(Metric::LearnerSeconds, started.elapsed().as_secs_f64());
+        metrics.set(Metric::Mfu, mfu(&metrics, self.trainer.decoder()));
         metrics.set(Metric::SecondsCheckpoint, self.seconds_checkpoint);
         metrics.set(
             Metric::PeakRssBytes,
@@ -467,6 +468,8 @@ impl LearnerRun {
         output.rows += imitation.rows;
         output.seconds_forward += imitation.seconds_forward;
         output.seconds_backward += imitation.seconds_backward;
+        output.flops += imitation.flops;
+        output.peak_gpu_bytes = output.peak_gpu_bytes.max(imitation.peak_gpu_bytes);
         Ok(output)
     }
 
@@ -536,6 +539,20 @@ fn add_cost(metrics: &mut Metrics, output: &ForwardOutput) {
     metrics.add(Metric::TokensForwarded, output.rows as f64);
     metrics.add(Metric::SecondsForward, output.seconds_forward);
     metrics.add(Metric::SecondsBackward, output.seconds_backward);
+    if output.flops > 0.0 {
+        metrics.add(Metric::ModelFlops, output.flops);
+    }
+    if let Some(bytes) = output.peak_gpu_bytes {
+        let earlier = metrics.get(Metric::LearnerPeakGpuBytes).unwrap_or(0.0);
+        metrics.set(Metric::LearnerPeakGpuBytes, earlier.max(bytes as f64));
+    }
+}
+
+/// Returns the model FLOPs utilization of this rank's passes, if the peak of its GPU is known.
+fn mfu(metrics: &Metrics, decoder: &Decoder) -> Option<f64> {
+    let peak = decoder.work()?.peak?;
+    let seconds = metrics.get(Metric::SecondsForward)? + metrics.get(Metric::SecondsBackward)?;
+    Some(metrics.get(Metric::ModelFlops)? / seconds / peak.flops)
 }
 
 /// Averages the metrics over a step's updates. The log-prob mismatch with the sampler is taken from

@@ -283,7 +283,11 @@ impl Worker {
         let colocated = self.options.colocated.as_ref();
         let update_operations = colocated.map_or(0, |updates| updates.operations().total());
 
+        let decoding = gauges.decoding_time();
         self.state.heartbeat(WorkerHeartbeat {
+            decoding_nanos_total: decoding.nanos,
+            decoding_nanos_at_peak_total: decoding.nanos_at_peak,
+            peak_gpu_bytes: gauges.take_peak_gpu_bytes(),
             slots_used: gauges.slots_used.load(Ordering::Relaxed),
             queued: gauges.queued.load(Ordering::Relaxed),
             slots: gauges.slots.load(Ordering::Relaxed),

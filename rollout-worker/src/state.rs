@@ -454,6 +454,7 @@ impl WorkerState {
         for message in &mut self.outgoing {
             if let Message::Heartbeat(waiting) = message {
                 waiting.warnings.append(&mut heartbeat.warnings);
+                waiting.peak_gpu_bytes = waiting.peak_gpu_bytes.max(heartbeat.peak_gpu_bytes);
                 return;
             }
         }

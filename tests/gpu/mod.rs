@@ -16,3 +16,4 @@ mod real_size;
 mod self_test;
 mod skypilot;
 mod training;
+mod utilization;

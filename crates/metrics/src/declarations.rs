@@ -632,6 +632,53 @@ declare_metrics! {
             memory](troubleshooting.md#out-of-memory-oom)).",
     }
 
+    /// The model FLOPs utilization (MFU) of the learner's rank 0: `learner.model_flops`, divided by the
+    /// time of its forward and backward passes and by its GPU's dense bf16 peak. It is unmeasured
+    /// for a card that `tina check --gpu` doesn't know by name.
+    Mfu("learner.mfu", Fraction, NonNegative, Resources) {
+        title: "Learner MFU",
+        healthy: "It is steady, and higher for larger models and micro-batches.",
+        otherwise: "Raise `learner.micro_batch_tokens`, or `learner.memory_mb` if the backward pass \
+            is [recomputing activations](configuration.md#memory).",
+    }
+
+    /// The FLOPs that the passes of the learner's rank 0 need, including those of a reference model or
+    /// a local teacher. They cover matmuls and causal attention. Recomputed activations and the
+    /// gradients of frozen weights don't count, so a trained token takes about 4 FLOPs per weight
+    /// instead of 6. It is unmeasured on a CPU and with PyTorch.
+    ModelFlops("learner.model_flops", Number, NonNegative, Resources) {
+        listed_with: Metric::Mfu,
+    }
+
+    /// The model bandwidth utilization (MBU) of the workers' passes without prefill: the bytes of the
+    /// weights and of each sequence's KV cache, divided by the passes' time and by the GPU's peak memory
+    /// bandwidth. A shared prefix counts for each sequence, although the L2 cache may serve it. It comes
+    /// from the heartbeats since the previous step, so it covers evaluations, and a short step may lack
+    /// it. It is unmeasured on a CPU, with PyTorch, and for a card that Tina doesn't know by name.
+    SamplerMbu("sampler_mbu", Fraction, NonNegative, Resources) {
+        title: "Sampler MBU",
+        healthy: "It is steady. It is lower for small models, whose passes are bound by launches, \
+            and for batches that are large enough to be bound by arithmetic.",
+        otherwise: "If it drops, look for another process on the GPU or a busy CPU. `tina doctor` \
+            says whether decoding uses CUDA graphs.",
+    }
+
+    /// The most memory in use on any GPU of the learner, after any of the step's micro-batches. As in
+    /// `nvidia-smi`, it includes other processes. It is unmeasured on a CPU, with PyTorch, and on a GPU
+    /// that shares the host's memory.
+    LearnerPeakGpuBytes("learner.peak_gpu_bytes", Bytes, NonNegative, Resources) {
+        title: "Peak GPU memory of the learner",
+        healthy: "Both level off once the longest sequences have been sampled and trained on.",
+        otherwise: "If they near the card's size, see [what saves \
+            memory](gpu.md#if-you-run-out-of-memory).",
+    }
+
+    /// The most memory in use on any worker's GPU while it samples, from the heartbeats since the previous step.
+    SamplerPeakGpuBytes("sampler_peak_gpu_bytes", Bytes, NonNegative, Resources) {
+        title: "Peak GPU memory of the sampler",
+        listed_with: Metric::LearnerPeakGpuBytes,
+    }
+
     /// The run's cost so far, from `cost.usd_per_hour` and the prices of LLM judges.
     CostUsd("cost_usd", Usd, NonNegative, Resources) {
         title: "Cost",

@@ -17,6 +17,7 @@ use crate::{
     load::LoadOptions,
     lock,
     shared::SharedAdapter,
+    utilization::ModelWork,
 };
 use tina_model_files::{ModelError, Result, config::ModelConfig, weights::Weights};
 
@@ -29,6 +30,7 @@ pub struct Decoder {
     config: ModelConfig,
     device: Device,
     pub(crate) backend: Box<dyn Backend>,
+    pub(crate) work: Option<ModelWork>,
     /// The adapter that was last passed to [`Decoder::share_adapter`].
     pub(crate) newest_adapter: Mutex<Option<SharedAdapter>>,
     /// What the checks of the loaded model have found.
@@ -130,6 +132,7 @@ impl Decoder {
             config: config.clone(),
             device: options.device.clone(),
             backend,
+            work: ModelWork::on_device(&options.device, config, options.dtype),
             newest_adapter: Mutex::default(),
             warnings: Mutex::default(),
         })

@@ -14,6 +14,7 @@
 //! - [`Adapter`]: LoRA weights. [`Distribution`]: how tokens are sampled from logits.
 //! - [`PassMemory`], [`StepMemory`] and [`gpu_plan`]: the memory of a micro-batch, of a training
 //!   step, and of a whole run on one GPU.
+//! - [`ModelWork`]: the FLOPs and bytes that passes need. [`GpuKind`]: a card's peaks.
 //! - [`Updates`]: tells a rollout worker when a learner in the same process needs the device.
 //!   [`WorkerAdapter`] lends that worker's adapter to a learner rank.
 
@@ -23,6 +24,7 @@ mod backend;
 mod control_groups;
 mod cpu;
 mod cuda;
+mod datasheets;
 mod decoder;
 mod device;
 mod dropout;
@@ -47,6 +49,7 @@ mod top_k;
 mod torch;
 mod training;
 mod updates;
+mod utilization;
 mod vectors;
 mod worker_adapter;
 
@@ -58,6 +61,7 @@ pub use cuda::{
     CheckResult, Gpu, GpuMemory, GpuSpeed, GpuUnavailable, OperationTime, SelfTestReport,
     Workbench, gpu_logit_chunk_rows, gpu_sampling_bytes, self_test,
 };
+pub use datasheets::{GpuKind, UnknownGpu};
 pub use decoder::{Decoder, PREFILL_ROWS};
 pub use device::{Device, DeviceUnavailable, gpu_memory, gpu_name};
 pub use dropout::Dropout;
@@ -105,6 +109,7 @@ pub use top_k::{TopK, TopKRequest};
 pub use torch::torch_self_test;
 pub use training::{ForwardOptions, PredictGrads, SavePolicy, SavedActivations};
 pub use updates::{SamplingPause, Updates};
+pub use utilization::{ModelWork, PassFlops, quantized_bytes};
 pub use worker_adapter::{AdapterLoad, WorkerAdapter};
 
 /// Locks a mutex even if it is poisoned. These mutexes guard only buffers, which stay valid after a

@@ -5,12 +5,14 @@
 //!   `drafts` adds draft tokens to them.
 //! - `prompts` prefills each prompt once for all its completions, with prefix caching.
 //! - `memory` keeps the KV cache within its limit, by preemption if necessary.
+//! - `utilization` measures the use of a GPU's memory and bandwidth.
 
 mod drafts;
 mod memory;
 mod pass;
 mod prompts;
 mod rows;
+mod utilization;
 
 use std::{
     mem,
@@ -98,6 +100,14 @@ impl EngineOptions {
     }
 }
 
+/// The time of the passes without prefill since the start. It stays 0 unless the GPU's bandwidth is known.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DecodingTime {
+    pub nanos: u64,
+    /// The time that their memory traffic would take at the GPU's peak bandwidth.
+    pub nanos_at_peak: u64,
+}
+
 /// Counters of the engine's load, which a worker reports in its heartbeats.
 #[derive(Debug, Default)]
 pub struct Gauges {
@@ -127,12 +137,28 @@ pub struct Gauges {
     /// Unlike the other counters, this one advances within a forward pass.
     pub operations: OperationCounter,
     running: Mutex<Vec<RunningSample>>,
+    decoding_time: Mutex<DecodingTime>,
+    peak_gpu_bytes: AtomicU64,
 }
 
 impl Gauges {
     /// Returns the unfinished completions with their lengths so far.
     pub fn running(&self) -> Vec<RunningSample> {
         self.lock_running().clone()
+    }
+
+    pub fn decoding_time(&self) -> DecodingTime {
+        *self.lock_decoding_time()
+    }
+
+    /// Returns the most memory that the GPU had in use after a pass since the last call, or 0.
+    pub fn take_peak_gpu_bytes(&self) -> u64 {
+        self.peak_gpu_bytes.swap(0, Ordering::Relaxed)
+    }
+
+    fn lock_decoding_time(&self) -> MutexGuard<'_, DecodingTime> {
+        let time = self.decoding_time.lock();
+        time.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_running(&self) -> MutexGuard<'_, Vec<RunningSample>> {
@@ -165,6 +191,8 @@ pub struct Engine {
     steps: u64,
     /// The number of allocations that have failed since the last token was sampled.
     shortages: u32,
+    /// The size of the KV cache when the GPU's memory was last measured.
+    measured_cache_bytes: usize,
     gauges: Arc<Gauges>,
 }
 
@@ -216,6 +244,7 @@ impl Engine {
             token_events: false,
             steps: 0,
             shortages: 0,
+            measured_cache_bytes: 0,
             gauges: Arc::new(gauges),
         })
     }

@@ -30,7 +30,7 @@ pub mod stop;
 mod testing;
 mod thread;
 
-pub use engine::{Engine, EngineOptions, Gauges};
+pub use engine::{DecodingTime, Engine, EngineOptions, Gauges};
 pub use error::SampleError;
 pub use pass_meter::PassMeter;
 pub use request::{Event, PolicyAdapter, Request, sampling_distribution};

@@ -443,6 +443,7 @@ impl Scheduler {
         let follows_clear_update = is_clear_update(&metrics);
 
         metrics.extend(batch.metrics.iter());
+        metrics.extend(times.gpus.metrics().iter());
         metrics.extend([
             (Metric::SecondsLearn, (self.now - batch.since).as_secs_f64()),
             (Metric::TokensSampled, batch.round.tokens as f64),

@@ -13,7 +13,7 @@ use crate::{
     learner::Learner,
     rounds::round::Round,
     timeline::lane::{Lane, Span},
-    workers::Worker,
+    workers::{Worker, activity::GpuUse},
 };
 
 #[derive(Debug, Default)]
@@ -36,6 +36,7 @@ pub(super) struct Timeline {
 pub(super) struct StepTimes {
     pub(super) phases: PhaseTimes,
     pub(super) activity: Vec<v1::WorkerActivity>,
+    pub(super) gpus: GpuUse,
     pub(super) timeline: v1::Timeline,
 }
 
@@ -124,16 +125,19 @@ impl Scheduler {
         let mut spans: Vec<_> = shared.iter().map(|one| to_wire(one, "", start)).collect();
 
         let mut activity = Vec::new();
+        let mut gpus = GpuUse::default();
         for worker in self.workers.connected_and_departed() {
             let mut own = worker.activity.sampling.take(now);
             own.extend(worker.activity.loading.take(now));
             spans.extend(own.iter().map(|one| to_wire(one, &worker.id, start)));
             activity.extend(end_step(worker, self.learner.as_ref(), now));
+            gpus.add(take(&mut worker.activity.gpu));
         }
         activity.sort_by(|a, b| a.worker_id.cmp(&b.worker_id));
         StepTimes {
             phases,
             activity,
+            gpus,
             timeline: v1::Timeline {
                 start_seconds: start.as_secs_f64(),
                 duration_seconds: (now - start).as_secs_f64(),

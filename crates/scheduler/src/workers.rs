@@ -304,6 +304,7 @@ impl Workers {
             worker.activity.add_tokens(tokens);
             let batching = &mut worker.activity.batching;
             batching.observe(&worker.heartbeat, &beat, prompt_tokens);
+            worker.activity.gpu.observe(&worker.heartbeat, &beat);
         }
         // If the worker's capacity has grown, more samples are assigned at once. If the capacity
         // has shrunk, the running samples still finish.

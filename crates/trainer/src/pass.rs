@@ -58,6 +58,10 @@ pub struct PassOutcome {
     /// Time of the forward pass and the loss.
     pub seconds_forward: f64,
     pub seconds_backward: f64,
+    /// The model FLOPs of these passes. They are 0 unless Tina's own GPU kernels ran them.
+    pub flops: f64,
+    /// The GPU's used memory at the end of the micro-batch, when its buffers are still allocated.
+    pub gpu_bytes: Option<u64>,
 }
 
 impl Pass {
@@ -156,6 +160,7 @@ impl PassOutcome {
         }
         self.seconds_forward += other.seconds_forward;
         self.seconds_backward += other.seconds_backward;
+        self.flops += other.flops;
     }
 }
 
@@ -273,6 +278,7 @@ impl PassComputer<'_> {
             &mut gradients,
         )?;
         outcome.seconds_backward += started.elapsed().as_secs_f64();
+        outcome.flops += packed.flops(self.decoder, Some(self.adapter)).backward;
         Ok((gradients, outcome))
     }
 
@@ -324,6 +330,7 @@ impl PassComputer<'_> {
             let base_scores = packed.score(self.decoder, None)?;
             outcome.base_logprobs = Some(packed.log_probs(&base_scores));
             outcome.rows += rows;
+            outcome.flops += packed.flops(self.decoder, None).forward;
         }
 
         let options = ForwardOptions {
@@ -345,6 +352,7 @@ impl PassComputer<'_> {
         };
 
         outcome.rows += rows;
+        outcome.flops += packed.flops(self.decoder, Some(self.adapter)).forward;
         let entropies = packed.places.iter().map(|at| scored[*at].entropy);
         outcome.entropy = entropies.map(f64::from).sum();
         outcome.logprobs = packed.log_probs(&scored);
@@ -472,6 +480,7 @@ pub(crate) fn log_probs(
     Ok(PassOutcome {
         logprobs: packed.log_probs(&scored),
         rows: packed.rows.len() as u64,
+        flops: packed.flops(decoder, adapter).forward,
         seconds_forward: started.elapsed().as_secs_f64(),
         ..PassOutcome::default()
     })

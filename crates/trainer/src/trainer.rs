@@ -155,6 +155,10 @@ pub struct ForwardOutput {
     pub seconds_forward: f64,
     /// Time of the backward passes on this rank.
     pub seconds_backward: f64,
+    /// The model FLOPs of those passes. They are 0 unless Tina's own GPU kernels ran them.
+    pub flops: f64,
+    /// The most memory that any rank's GPU had in use after a micro-batch.
+    pub peak_gpu_bytes: Option<u64>,
 }
 
 impl Trainer {
@@ -497,6 +501,8 @@ impl ForwardOutput {
             output.rows += outcome.rows;
             output.seconds_forward += outcome.seconds_forward;
             output.seconds_backward += outcome.seconds_backward;
+            output.flops += outcome.flops;
+            output.peak_gpu_bytes = output.peak_gpu_bytes.max(outcome.gpu_bytes);
 
             let mut first = 0;
             for index in micro_batch.sequences() {

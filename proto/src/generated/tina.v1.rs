@@ -310,6 +310,15 @@ pub struct WorkerHeartbeat {
     /// As in WorkerStatus.
     #[prost(uint64, tag = "20")]
     pub peak_rss_bytes: u64,
+    /// The time of all passes without prefill, and what their memory traffic would take at the GPU's
+    /// peak bandwidth. Both are 0 unless that peak is known.
+    #[prost(uint64, tag = "21")]
+    pub decoding_nanos_total: u64,
+    #[prost(uint64, tag = "22")]
+    pub decoding_nanos_at_peak_total: u64,
+    /// The most memory that its GPU had in use after a pass since the last heartbeat; 0: unmeasured.
+    #[prost(uint64, tag = "23")]
+    pub peak_gpu_bytes: u64,
 }
 /// A completion that has started and hasn't ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -457,6 +457,21 @@ fn heartbeats_do_not_pile_up() {
 }
 
 #[test]
+fn a_dropped_heartbeat_loses_no_peak_of_gpu_memory() {
+    let mut state = ready();
+    for peak_gpu_bytes in [5, 9, 7] {
+        state.heartbeat(WorkerHeartbeat {
+            peak_gpu_bytes,
+            ..WorkerHeartbeat::default()
+        });
+    }
+    let Some(Message::Heartbeat(sent)) = state.next_message() else {
+        panic!("no heartbeat was sent");
+    };
+    assert_eq!(sent.peak_gpu_bytes, 9);
+}
+
+#[test]
 fn a_stop_ends_the_worker() {
     let mut state = ready();
     let stop = WorkerStop {

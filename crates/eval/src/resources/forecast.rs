@@ -221,7 +221,7 @@ fn teacher_seconds(run: &GpuRun, policy: &Roofline<'_>, batch: MicroBatch) -> f6
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{datasheets::GpuKind, fit::tests::paper},
+        super::{GpuKind, fit::tests::paper},
         *,
     };
 

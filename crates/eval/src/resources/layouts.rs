@@ -144,7 +144,7 @@ mod tests {
     use tina_results::forecast::{Forecast, Placement, RECOMMENDED_STALENESS};
 
     use super::{
-        super::{datasheets::GpuKind, fit::tests::paper},
+        super::{GpuKind, fit::tests::paper},
         *,
     };
 

@@ -3,12 +3,11 @@
 //!
 //! - [`GpuEstimate`] collects the answers for one kind of GPU.
 //! - `fit` says whether a [`GpuRun`] fits in GPU memory, and `remedy` which settings would make it fit.
-//! - `forecast` derives the time of a step from a GPU's speed, which `datasheets` knows by name.
+//! - `forecast` derives the time of a step from a GPU's speed, which [`GpuKind`] knows by name.
 //!   `roofline` has the time of the kernels, and `host` that of the host.
 //! - `layouts` compares the ways to place the learner and the workers on several GPUs.
 //! - `disk` estimates the size of the run's folder.
 
-mod datasheets;
 mod disk;
 mod estimate;
 mod fit;
@@ -18,8 +17,9 @@ mod layouts;
 mod remedy;
 mod roofline;
 
+pub use tina_model::GpuKind;
+
 pub use self::{
-    datasheets::{GpuKind, UnknownGpu},
     disk::DiskUse,
     estimate::{GpuEstimate, RunTime},
     fit::{DeviceFit, GpuRun, gpus},

@@ -7,7 +7,7 @@
 use tina_model::{
     Bits, Dtype, GpuSpeed, LoraConfig,
     LoraModule::{self, Down, Gate, K, O, Q, Up, V},
-    ModelConfig, Recurrent, gpu_logit_chunk_rows,
+    ModelConfig, Recurrent, gpu_logit_chunk_rows, quantized_bytes,
 };
 
 const BF16: f64 = 2.0;
@@ -67,14 +67,6 @@ pub(super) struct Roofline<'a> {
     pub(super) has_dropout: bool,
     /// The speed that kernels reach.
     pub(super) speed: GpuSpeed,
-}
-
-/// A block of 32 weights has a scale in f16, and with 4 bits an offset too.
-fn quantized_bytes(bits: Bits) -> f64 {
-    match bits {
-        Bits::Eight => 34.0 / 32.0,
-        Bits::Four => 20.0 / 32.0,
-    }
 }
 
 impl Roofline<'_> {

@@ -131,14 +131,16 @@ impl Engine {
             .fetch_add(prompt_rows as u64, Ordering::Relaxed);
         gauges.rows.fetch_add(rows as u64, Ordering::Relaxed);
         gauges.passes.fetch_add(1, Ordering::Relaxed);
-        // Prefill rows need no logits, so their time says little about that of draft tokens.
-        if let Some(drafter) = &mut self.drafter
-            && prompt_rows == 0
-        {
-            drafter
-                .roofline
-                .record(rows, started.elapsed().as_secs_f64());
+        // Prefill rows are bound by arithmetic and need no logits, so their time says little about
+        // that of decoding and of draft tokens.
+        if prompt_rows == 0 {
+            let elapsed = started.elapsed();
+            self.record_bandwidth(&batch, elapsed);
+            if let Some(drafter) = &mut self.drafter {
+                drafter.roofline.record(rows, elapsed.as_secs_f64());
+            }
         }
+        self.record_gpu_memory();
         Ok(tokens)
     }
 

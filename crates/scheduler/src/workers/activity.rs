@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use tina_metrics::{Metric, Metrics};
 use tina_proto::v1::{SpanKind, WorkerHeartbeat};
 
 use crate::timeline::lane::Lane;
@@ -59,12 +60,52 @@ impl Batching {
     }
 }
 
+/// What the heartbeats of one or more workers since the previous step say about their GPUs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct GpuUse {
+    decoding_nanos: f64,
+    decoding_nanos_at_peak: f64,
+    peak_bytes: u64,
+}
+
+impl GpuUse {
+    pub(crate) fn observe(&mut self, before: &WorkerHeartbeat, beat: &WorkerHeartbeat) {
+        let nanos = (beat.decoding_nanos_total).saturating_sub(before.decoding_nanos_total);
+        let at_peak =
+            (beat.decoding_nanos_at_peak_total).saturating_sub(before.decoding_nanos_at_peak_total);
+        self.add(Self {
+            decoding_nanos: nanos as f64,
+            decoding_nanos_at_peak: at_peak as f64,
+            peak_bytes: beat.peak_gpu_bytes,
+        });
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        self.decoding_nanos += other.decoding_nanos;
+        self.decoding_nanos_at_peak += other.decoding_nanos_at_peak;
+        self.peak_bytes = self.peak_bytes.max(other.peak_bytes);
+    }
+
+    pub(crate) fn metrics(&self) -> Metrics {
+        let mut metrics = Metrics::default();
+        if self.decoding_nanos > 0.0 {
+            let share = self.decoding_nanos_at_peak / self.decoding_nanos;
+            metrics.set(Metric::SamplerMbu, share);
+        }
+        if self.peak_bytes > 0 {
+            metrics.set(Metric::SamplerPeakGpuBytes, self.peak_bytes as f64);
+        }
+        metrics
+    }
+}
+
 /// A worker's lanes and totals. They survive a reconnect.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     pub(crate) sampling: Lane,
     pub(crate) loading: Lane,
     pub(crate) batching: Batching,
+    pub(crate) gpu: GpuUse,
     total: Usage,
     /// The time up to which `total` has been accumulated, or `None` while the worker is away.
     counted_until: Option<Duration>,
@@ -127,5 +168,34 @@ impl Activity {
             idle: total.idle - before.idle,
             tokens: total.tokens - before.tokens,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn beat(nanos: u64, nanos_at_peak: u64, peak_gpu_bytes: u64) -> WorkerHeartbeat {
+        WorkerHeartbeat {
+            decoding_nanos_total: nanos,
+            decoding_nanos_at_peak_total: nanos_at_peak,
+            peak_gpu_bytes,
+            ..WorkerHeartbeat::default()
+        }
+    }
+
+    #[test]
+    fn workers_count_by_their_decoding_time_since_the_previous_step() {
+        let mut gpus = GpuUse::default();
+        gpus.observe(&beat(0, 0, 0), &beat(0, 0, 0));
+        assert_eq!(gpus.metrics(), Metrics::default());
+
+        gpus.observe(&beat(1000, 900, 99), &beat(1300, 1050, 70));
+        gpus.observe(&beat(0, 0, 0), &beat(100, 10, 40));
+        let expected = [
+            (Metric::SamplerMbu, 160.0 / 400.0),
+            (Metric::SamplerPeakGpuBytes, 70.0),
+        ];
+        assert_eq!(gpus.metrics(), Metrics::from(expected));
     }
 }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use tina_grammar::GrammarCompiler;
 use tina_model::{
-    Adapter, AllowedTokens, Decoder, Distribution, ForwardOptions, PackedRows, PassShape, Target,
-    TokenLogProb,
+    Adapter, AllowedTokens, Decoder, Distribution, ForwardOptions, PackedRows, PassFlops,
+    PassShape, Target, TokenLogProb,
 };
 
 use super::{Pass, PassGroup};
@@ -92,6 +92,13 @@ impl PackedPass {
             top_k: self.top_k,
             ..PassShape::for_rows(&self.rows, self.targets.len())
         }
+    }
+
+    pub(super) fn flops(&self, decoder: &Decoder, adapter: Option<&Adapter>) -> PassFlops {
+        let Some(work) = decoder.work() else {
+            return PassFlops::default();
+        };
+        work.training_flops(adapter.map(Adapter::config), &self.rows, self.targets.len())
     }
 
     pub(super) fn log_probs(&self, scored: &[TokenLogProb]) -> Vec<f32> {

@@ -52,6 +52,7 @@ pub(crate) fn teacher_top_k(
         logprobs: packed.log_probs(&scored),
         top_k: Some(top_k.select(packed.places.iter().copied())),
         rows: packed.rows.len() as u64,
+        flops: packed.flops(decoder, model.adapter).forward,
         seconds_forward: started.elapsed().as_secs_f64(),
         ..PassOutcome::default()
     })

@@ -168,6 +168,12 @@ impl<'a> PassRunner<'a> {
 
     /// Computes one micro-batch. Without a backward pass, the gradient is empty.
     pub(crate) fn run(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
+        let (gradients, mut outcome) = self.compute(pass)?;
+        outcome.gpu_bytes = self.model.decoder.used_gpu_bytes();
+        Ok((gradients, outcome))
+    }
+
+    fn compute(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
         let model = &self.model;
         let outcome = match &self.computation {
             Computation::Gradient(settings) => return self.computer(settings)?.run(pass),

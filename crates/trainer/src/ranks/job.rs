@@ -171,11 +171,12 @@ impl NodeSum {
 }
 
 impl PassOutcome {
-    /// Clears the timings, because the metrics only report the time that rank 0 spent.
+    /// Clears the timings and their FLOPs, because the metrics only report those of rank 0.
     fn without_timings(self) -> Self {
         Self {
             seconds_forward: 0.0,
             seconds_backward: 0.0,
+            flops: 0.0,
             ..self
         }
     }

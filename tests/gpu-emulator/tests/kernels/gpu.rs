@@ -115,7 +115,10 @@ impl Gpu {
         // The last struct may lack its trailing padding.
         let mut bytes = parameters.0;
         let padding = signature.parameter_bytes().checked_sub(bytes.len());
-        assert!(matches!(padding, Some(0 | 4)), "{name} has other parameters");
+        assert!(
+            matches!(padding, Some(0 | 4)),
+            "{name} has other parameters"
+        );
         bytes.resize(signature.parameter_bytes(), 0);
         let start = bytes.as_mut_ptr();
         let offsets = signature.parameters.iter().map(|(offset, _)| *offset);

@@ -7,7 +7,7 @@
 //! - `libraries`: finds the driver and cuBLASLt; `cublaslt`: bindings; `unavailable`: why a GPU can't
 //!   be used
 //! - `context`: opens a GPU that may be exclusive or busy; `pool`: gets freed memory back; `growing`:
-//!   memory that grows in place
+//!   memory that grows in place; `usage`: the memory in use
 #![allow(unsafe_code, reason = "the driver and cuBLASLt are C")]
 
 mod buffer;
@@ -23,6 +23,7 @@ mod pool;
 mod switches;
 pub(crate) mod timer;
 mod unavailable;
+mod usage;
 
 pub(crate) use buffer::{Buffer, address, resize_buffer};
 pub(crate) use gpu::Graph;

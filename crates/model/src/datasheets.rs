@@ -1,9 +1,10 @@
-//! Datasheet figures of the GPUs that `--gpu` knows by name.
+//! Datasheet figures of the GPUs that Tina knows by name, for `--gpu` and for the metrics of utilization.
 
 use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
-use tina_model::GpuSpeed;
+
+use crate::GpuSpeed;
 
 #[derive(Clone, Copy, Debug)]
 pub struct GpuKind {
@@ -40,6 +41,12 @@ const KINDS: [(&str, f64, f64, f64); 21] = [
     ("H200 SXM", 141.0, 4.8, 989.0),
 ];
 
+/// The driver's names for the variants whose figures are above. NVL and 40 GB cards have other peaks.
+const PRODUCT_NAMES: [(&str, &str); 2] = [
+    ("NVIDIA A100-SXM4-80GB", "A100"),
+    ("NVIDIA H100 80GB HBM3", "H100"),
+];
+
 /// A text is neither the name of a known GPU nor a memory size.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected a size such as 12GB, or one of {}", KINDS.map(|kind| kind.0).join(", "))]
@@ -47,12 +54,18 @@ pub struct UnknownGpu;
 
 impl GpuKind {
     /// Creates a GPU description from only a memory size in GB. The GPU's speed is unknown.
-    pub(super) fn from_size(gb: f64) -> Self {
+    fn from_size(gb: f64) -> Self {
         Self {
             name: None,
             memory: gb * 1e9,
             speed: None,
         }
+    }
+
+    /// Looks up the name that the driver reports.
+    pub fn from_product_name(name: &str) -> Option<Self> {
+        let variant = PRODUCT_NAMES.iter().find(|(product, _)| *product == name);
+        variant.map_or(name, |(_, kind)| kind).parse().ok()
     }
 }
 
@@ -117,6 +130,24 @@ mod tests {
             ("a100", "A100 SXM"),
         ] {
             assert_eq!(text.parse::<GpuKind>().unwrap().name, Some(name));
+        }
+    }
+
+    #[test]
+    fn a_product_is_not_taken_for_a_variant_with_other_peaks() {
+        for (product, kind) in [
+            ("NVIDIA H200", Some("H200 SXM")),
+            ("NVIDIA H100 80GB HBM3", Some("H100 SXM")),
+            ("NVIDIA A100-SXM4-80GB", Some("A100 SXM")),
+            ("NVIDIA RTX A6000", Some("A6000")),
+            ("NVIDIA GeForce RTX 4090", Some("RTX 4090")),
+            ("NVIDIA H100 PCIe", Some("H100 PCIe")),
+            ("NVIDIA H100 80GB HBM3 MIG 1g.10gb", None),
+            ("NVIDIA GeForce RTX 4060 Laptop GPU", None),
+            ("NVIDIA A10G", None),
+        ] {
+            let found = GpuKind::from_product_name(product);
+            assert_eq!(found.and_then(|kind| kind.name), kind, "{product}");
         }
     }
 
