@@ -330,7 +330,8 @@ declare_metrics! {
         title: "Log-prob mismatch",
         tracker: "train/sampling/logp_difference/mean",
         healthy: "Both are 0 in synchronous training without dropout, if workers and learner have \
-            the same [numerics](numerics.md). Different devices add rounding error.",
+            the same [numerics](numerics.md). Different devices add rounding error, and so do \
+            [some GPU kernels](numerics.md#determinism).",
         otherwise: "Set `lora.dropout = 0`, lower `algorithm.max_staleness`, or use the same kind \
             of device for workers and learner. `algorithm.importance = \"token\"` corrects for a \
             mismatch that remains. A mismatch that neither dropout nor staleness explains [ends \

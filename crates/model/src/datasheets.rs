@@ -42,7 +42,8 @@ const KINDS: [(&str, f64, f64, f64); 21] = [
 ];
 
 /// The driver's names for the variants whose figures are above. NVL and 40 GB cards have other peaks.
-const PRODUCT_NAMES: [(&str, &str); 2] = [
+const PRODUCT_NAMES: [(&str, &str); 3] = [
+    ("NVIDIA A100 80GB PCIe", "A100 PCIe"),
     ("NVIDIA A100-SXM4-80GB", "A100"),
     ("NVIDIA H100 80GB HBM3", "H100"),
 ];
@@ -139,6 +140,7 @@ mod tests {
             ("NVIDIA H200", Some("H200 SXM")),
             ("NVIDIA H100 80GB HBM3", Some("H100 SXM")),
             ("NVIDIA A100-SXM4-80GB", Some("A100 SXM")),
+            ("NVIDIA A100 80GB PCIe", Some("A100 PCIe")),
             ("NVIDIA RTX A6000", Some("A6000")),
             ("NVIDIA GeForce RTX 4090", Some("RTX 4090")),
             ("NVIDIA H100 PCIe", Some("H100 PCIe")),

@@ -5,7 +5,7 @@ use tina_model::{GpuSpeed, ModelError};
 use tina_results::forecast::TOLERANCE;
 
 use super::{
-    datasheets::GpuKind,
+    GpuKind,
     fit::{DeviceFit, GpuRun, gpus},
     layouts::LayoutComparison,
 };
