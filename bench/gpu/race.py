@@ -1,6 +1,7 @@
 """The stages that time Tina, vLLM and TRL. The same code makes the table of each program."""
 
 import json
+import os
 import random
 import socket
 import statistics
@@ -87,6 +88,11 @@ def step_table(name: str, steps: list[Step], started: float, notes: list[Cell]) 
     return Table(["Batch", "Seconds", "Sampling (s)", "Tokens/s", "Start-up (s)", "Timed steps"], [row], notes)
 
 
+def kernel_notes() -> list[Cell]:
+    switches = os.environ.get("TINA_GPU")
+    return [f"Tina ran with `TINA_GPU={switches}`."] if switches else []
+
+
 def model_settings(stage: Stage) -> dict[str, object]:
     return {"model.source": stage.setup.random_model, "lora.rank": workloads.RANK, "lora.alpha": workloads.ALPHA}
 
@@ -122,7 +128,7 @@ def time_tina_sampling(stage: Stage) -> None:
         options += set_options(model_settings(stage))
         measured = json.loads(stage.output([stage.setup.binaries / "tina-bench", "side", "decode", *options]))
         rows.append(sampling_row(stage.setup.shape, batch, measured["seconds"]))
-        stage.save(sampling_table(rows, []))
+        stage.save(sampling_table(rows, kernel_notes()))
 
 
 def tina_table(name: str, ends: list[float], records: list[dict[str, Any]], started: float) -> Table:
@@ -131,7 +137,7 @@ def tina_table(name: str, ends: list[float], records: list[dict[str, Any]], star
     pairs = zip(ends, records, strict=True)
     steps = [Step(end, record["seconds_sample"], record["tokens_sampled"]) for end, record in pairs]
 
-    notes: list[Cell] = []
+    notes = kernel_notes()
     # Tina has no MFU for a card whose peak it doesn't know.
     if mfu := records[-1]["learner"].get("mfu"):
         notes.append(figure(f"At {name}, Tina's learner has an MFU of {{:.0f}} %.", 100 * mfu))

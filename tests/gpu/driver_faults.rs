@@ -48,9 +48,10 @@ fn a_run_trains_although_the_best_algorithms_fail() {
     let ended = up(&bench, "run", &[], &failing).finish();
     assert_eq!(ended.summary()["steps"], 2);
     let log = learner_log(&bench, "run");
-    assert_eq!(log.matches("batch-invariant").count(), 1, "{log}");
-    let shown = fs::read_to_string(bench.path("runs/run/warnings.txt")).unwrap();
-    assert_eq!(shown.matches("batch-invariant").count(), 1, "{shown}");
+    // Few rows now need another algorithm than many, which would change a completion's bits.
+    let switched = "isn't batch-invariant on this GPU, so sampling uses Tina's own matmul";
+    assert_eq!(log.matches(switched).count(), 1, "{log}");
+    assert!(!bench.path("runs/run/warnings.txt").exists());
 
     let steps = bench.steps("run").into_iter();
     let learned: Vec<_> = steps.map(|step| step.learner.unwrap()).collect();

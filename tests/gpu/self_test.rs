@@ -79,8 +79,23 @@ fn logged_kernels(log: &Path) -> BTreeSet<String> {
 
 /// Returns what went wrong if the self-test misses a defect, or blames other kernels.
 fn miss(bench: &Bench, dtype: &str, kernel: &str, defect: &str) -> Option<String> {
+    miss_with("", bench, dtype, kernel, defect)
+}
+
+fn miss_with(
+    switches: &str,
+    bench: &Bench,
+    dtype: &str,
+    kernel: &str,
+    defect: &str,
+) -> Option<String> {
     let spoil = format!("{kernel}:{defect}");
-    let (status, detail) = self_test(tina(), bench, dtype, &[(SPOIL, &spoil)]);
+    let (status, detail) = self_test(
+        tina(),
+        bench,
+        dtype,
+        &[(SPOIL, &spoil), ("TINA_GPU", switches)],
+    );
     println!("{spoil}: {detail}");
     let is_named = status == "failed" && detail.contains(&format!("`{kernel}`"));
     (!is_named).then(|| format!("{spoil}: {detail}"))
@@ -156,21 +171,21 @@ fn families() -> Vec<(Value, &'static str)> {
 fn every_defect_in_every_kernel_is_noticed_and_named() {
     let mut tested = BTreeSet::new();
     let mut misses = Vec::new();
-    for (changes, dtype) in families() {
+    let with_switches = |switches| families().into_iter().map(move |family| (family, switches));
+    for ((changes, dtype), switches) in with_switches("").chain(with_switches("sliced")) {
         let bench = bench_of_family(&changes);
         let log = bench.path("kernels.log");
-        self_test(
-            tina(),
-            &bench,
-            dtype,
-            &[("TINA_GPU_EMULATOR_LOG", log.to_str().unwrap())],
-        );
+        let environment = [
+            ("TINA_GPU_EMULATOR_LOG", log.to_str().unwrap()),
+            ("TINA_GPU", switches),
+        ];
+        self_test(tina(), &bench, dtype, &environment);
         for kernel in logged_kernels(&log) {
             if tested.insert(kernel.clone()) {
                 misses.extend(
                     DEFECTS
                         .iter()
-                        .filter_map(|defect| miss(&bench, dtype, &kernel, defect)),
+                        .filter_map(|defect| miss_with(switches, &bench, dtype, &kernel, defect)),
                 );
             }
         }

@@ -5,11 +5,12 @@ use tina_base::{Role, device::DeviceName};
 
 use crate::{AdapterTransport, Backend, RunConfig, WorkerSection};
 
-/// The default number of slots in synchronous training, and the lowest default otherwise.
+/// The default number of slots in synchronous training on CPUs, and the lowest default otherwise.
 pub(crate) const DEFAULT_SLOTS: u64 = 64;
+const MAX_DEFAULT_SLOTS: u64 = 256;
 /// A decoding pass of this many sequences is compute-bound on any GPU, so a higher default would
 /// only take memory for sampling buffers.
-const MAX_DEFAULT_SLOTS: u64 = 256;
+const MAX_DEFAULT_GPU_SLOTS: u64 = 512;
 
 impl RunConfig {
     /// The number of slots that a worker which starts with `slots` may grow to, while its KV cache
@@ -108,17 +109,30 @@ impl RunConfig {
     }
 
     /// Returns the number of sequences that a worker without a setting of its own decodes
-    /// concurrently. Pipelining only pays if the steps in flight share their decoding passes.
+    /// concurrently. A GPU decodes a whole step in little more time than a part of it, and pipelining only
+    /// pays if the steps in flight share their decoding passes.
     pub fn slots(&self) -> u32 {
         if let Some(slots) = self.rollout.slots {
             return slots;
         }
-        let mut slots = DEFAULT_SLOTS;
-        if self.algorithm.max_staleness > 0 {
-            let workers = self.rollout.workers.len().max(1) as u64;
-            let share = self.completions_in_flight().div_ceil(workers);
-            slots = share.clamp(DEFAULT_SLOTS, MAX_DEFAULT_SLOTS);
-        }
+        let workers = &self.rollout.workers;
+        let share = self
+            .completions_in_flight()
+            .div_ceil(workers.len().max(1) as u64);
+        let on_gpus = !workers.is_empty()
+            && workers
+                .iter()
+                .all(|worker| worker.device.native_gpu().is_some());
+        let slots = if on_gpus || self.algorithm.max_staleness > 0 {
+            let most = if on_gpus {
+                MAX_DEFAULT_GPU_SLOTS
+            } else {
+                MAX_DEFAULT_SLOTS
+            };
+            share.clamp(DEFAULT_SLOTS, most)
+        } else {
+            DEFAULT_SLOTS
+        };
         (slots as u32).min(self.rollout.max_slots.unwrap_or(u32::MAX))
     }
 
@@ -225,6 +239,10 @@ mod tests {
         let stale = "algorithm.max_staleness=4";
         assert_eq!(slots(&[]), 64);
         assert_eq!(slots(&["algorithm.prompts_per_step=100"]), 64);
+        let gpus = workers(&["cuda:0", "cuda:1"]);
+        assert_eq!(slots(&[&gpus]), 64);
+        assert_eq!(slots(&[&gpus, "algorithm.prompts_per_step=100"]), 200);
+        assert_eq!(slots(&[&gpus, "algorithm.prompts_per_step=1000"]), 512);
         assert_eq!(slots(&[stale]), 5 * 32);
         assert_eq!(slots(&[stale, "eval.every=10"]), 5 * 32 + 50);
         assert_eq!(slots(&[stale, &workers(&["cpu"; 2])]), 80);

@@ -1013,8 +1013,9 @@ section! {
         share_model: bool = true;
         /// Sequences that a worker decodes at the same time with continuous batching (like vLLM's
         /// max_num_seqs). If a worker is started by hand with `--slots`, the smaller value applies.
-        /// Unset: 64. With algorithm.max_staleness above 0, a worker's share of the steps in flight
-        /// and of an evaluation, from 64 to 256. The default never exceeds max_slots.
+        /// Unset: 64. If all workers are on `cuda:N`, or with algorithm.max_staleness above 0, a worker's
+        /// share of the steps in flight and of an evaluation, from 64 to 256, or to 512 on `cuda:N`. The
+        /// default never exceeds max_slots.
         #[unit = "sequences"]
         #[range = 1..=MAX_SLOTS]
         slots: Option<u32> = None;

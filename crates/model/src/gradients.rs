@@ -138,17 +138,20 @@ impl LayerGradients {
             return Err(another_adapter());
         }
 
-        let mut layers = Vec::with_capacity(adapter.layers.len());
-        layers.resize_with(adapter.layers.len(), Self::default);
+        let mut parts = Vec::new();
         let mut rest = values;
         for (layer, module, pair) in adapter.pairs() {
             let (a, after_a) = rest.split_at(pair.a.elem_count());
             let (b, after_b) = after_a.split_at(pair.b.elem_count());
             rest = after_b;
-            layers[layer].pairs[module as usize] = Some(PairGradient {
-                a: a.to_vec(),
-                b: b.to_vec(),
-            });
+            parts.push((layer, module, [a, b]));
+        }
+        let copies = thread_pool::map(parts.len(), |index| parts[index].2.map(<[f32]>::to_vec));
+
+        let mut layers = Vec::with_capacity(adapter.layers.len());
+        layers.resize_with(adapter.layers.len(), Self::default);
+        for ((layer, module, _), [a, b]) in parts.into_iter().zip(copies) {
+            layers[layer].pairs[module as usize] = Some(PairGradient { a, b });
         }
         Ok(layers)
     }

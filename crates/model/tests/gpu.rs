@@ -188,7 +188,7 @@ fn sample(
     (all, chosen)
 }
 
-fn compare(config: &ModelConfig) {
+pub(crate) fn compare(config: &ModelConfig) {
     compare_decoders(config, decoders(config));
 }
 
@@ -301,30 +301,31 @@ fn step(
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_rows_bits_do_not_depend_on_its_batch_on_any_gpu() -> Result<(), String> {
-    with_gpu(|| {
-        let config = config("llama", 64, 3);
-        let [_, gpu] = decoders(&config);
-        let adapter = Adapter::random(4, &config, 3).unwrap();
-        let prompts: Vec<Vec<u32>> = (0..19).map(|i| tokens(2 + 15 * (i % 3), i)).collect();
-        let all: Vec<&[u32]> = prompts.iter().map(|prompt| &prompt[..]).collect();
-        let mut cache = gpu.new_cache(19, 64).unwrap();
-        let together = gpu.prefill(&mut cache, &all, Some(&adapter)).unwrap();
-        for (slot, (prompt, _)) in together.iter().enumerate() {
-            cache.attach(slot, prompt).unwrap();
-        }
-        let slots: Vec<(usize, u32)> = (0..19).map(|slot| (slot, slot as u32)).collect();
-        let decoded = step(&gpu, &mut cache, &slots, &adapter);
-        for slot in [0, 7, 18] {
-            let mut cache = gpu.new_cache(1, 64).unwrap();
-            let alone = gpu
-                .prefill(&mut cache, &all[slot..=slot], Some(&adapter))
-                .unwrap();
-            assert_eq!(alone[0].1, together[slot].1);
-            cache.attach(0, &alone[0].0).unwrap();
-            let row = step(&gpu, &mut cache, &[(0, slot as u32)], &adapter);
-            assert_eq!(row, decoded[slot * VOCAB..(slot + 1) * VOCAB]);
-        }
-    })
+    with_gpu(|| check_batch_invariance(&config("llama", 64, 3)))
+}
+
+pub(crate) fn check_batch_invariance(config: &ModelConfig) {
+    let [_, gpu] = decoders(config);
+    let adapter = Adapter::random(4, config, 3).unwrap();
+    let prompts: Vec<Vec<u32>> = (0..19).map(|i| tokens(2 + 15 * (i % 3), i)).collect();
+    let all: Vec<&[u32]> = prompts.iter().map(|prompt| &prompt[..]).collect();
+    let mut cache = gpu.new_cache(19, 64).unwrap();
+    let together = gpu.prefill(&mut cache, &all, Some(&adapter)).unwrap();
+    for (slot, (prompt, _)) in together.iter().enumerate() {
+        cache.attach(slot, prompt).unwrap();
+    }
+    let slots: Vec<(usize, u32)> = (0..19).map(|slot| (slot, slot as u32)).collect();
+    let decoded = step(&gpu, &mut cache, &slots, &adapter);
+    for slot in [0, 7, 18] {
+        let mut cache = gpu.new_cache(1, 64).unwrap();
+        let alone = gpu
+            .prefill(&mut cache, &all[slot..=slot], Some(&adapter))
+            .unwrap();
+        assert_eq!(alone[0].1, together[slot].1);
+        cache.attach(0, &alone[0].0).unwrap();
+        let row = step(&gpu, &mut cache, &[(0, slot as u32)], &adapter);
+        assert_eq!(row, decoded[slot * VOCAB..(slot + 1) * VOCAB]);
+    }
 }
 
 /// The quantized matmul chooses its kernel by the number of rows, and splits columns between warps

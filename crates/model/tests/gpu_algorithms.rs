@@ -2,7 +2,7 @@
 
 use tina_gpu_emulator::with_gpu_where;
 use tina_model::{
-    Adapter, Decoder, Device, DeviceName, LoadOptions, MapWeights, ModelConfig, ModelError,
+    Adapter, Decoder, Device, DeviceName, KvCache, LoadOptions, MapWeights, ModelConfig, ModelError,
 };
 
 use crate::gpu::{config, tokens};
@@ -70,16 +70,21 @@ impl Model {
 
     /// Returns the logits of three equal decoding steps. A CUDA graph would replay the later ones.
     fn decode(&self) -> [Vec<f32>; 3] {
+        self.decode_in(&mut self.decoder.new_cache(1, 64).unwrap())
+    }
+
+    fn decode_in(&self, cache: &mut KvCache) -> [Vec<f32>; 3] {
         let (decoder, adapter) = (&self.decoder, Some(&self.adapter));
-        let mut cache = decoder.new_cache(1, 64).unwrap();
-        let prompts = decoder.prefill(&mut cache, &[&tokens(5, 1)], adapter);
+        cache.release(0);
+        cache.change_adapter();
+        let prompts = decoder.prefill(cache, &[&tokens(5, 1)], adapter);
         let (prompt, _) = &prompts.unwrap()[0];
         [(); 3].map(|()| {
             let mut logits = Vec::new();
             cache.release(0);
             cache.attach(0, prompt).unwrap();
             decoder
-                .advance(&mut cache, &mut [], &[(0, &[7])], adapter, &mut logits)
+                .advance(cache, &mut [], &[(0, &[7])], adapter, &mut logits)
                 .unwrap();
             logits
         })
@@ -175,10 +180,33 @@ fn one_failed_capture_does_not_end_the_use_of_graphs() -> Result<(), String> {
         let [eager, again, _] = model.decode();
         assert!(eager == again);
 
-        model.adapter = Adapter::random(4, model.decoder.config(), 4).unwrap();
+        // Another rank needs other graphs.
+        model.adapter = Adapter::random(24, model.decoder.config(), 4).unwrap();
         let [eager, replayed, _] = model.decode();
         assert!(eager != replayed);
     })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_graph_is_replayed_with_the_next_adapter() -> Result<(), String> {
+    // A kernel that is wrong only in a graph shows which steps are replayed.
+    with_gpu_where(
+        &[("TINA_GPU_EMULATOR_SPOIL", "rms_norm:sign:graph")],
+        || {
+            let mut model = Model::on_gpu();
+            let mut cache = model.decoder.new_cache(1, 64).unwrap();
+            let [_, with_old_adapter, _] = model.decode_in(&mut cache);
+            model.adapter = Adapter::random(4, model.decoder.config(), 4).unwrap();
+            let [first, ..] = model.decode_in(&mut cache);
+
+            let mut fresh = Model::on_gpu();
+            fresh.adapter = model.adapter.clone();
+            let [eager, replayed, _] = fresh.decode();
+            assert!(first == replayed);
+            assert!(first != eager && first != with_old_adapter);
+        },
+    )
 }
 
 #[test]

@@ -103,7 +103,7 @@ fn loss(
     dot(&logprob_grads, &logprobs)
 }
 
-fn compare(config: &ModelConfig, dropout: Option<Dropout>) {
+pub(crate) fn compare(config: &ModelConfig, dropout: Option<Dropout>) {
     let weights = MapWeights::random(config, 1).unwrap();
     let decoders = load(config, &weights, true);
     compare_decoders(config, &weights, &decoders, dropout);

@@ -13,6 +13,7 @@ mod export_rounding;
 mod gpu;
 mod gpu_algorithms;
 mod gpu_learning;
+mod gpu_sliced;
 mod launches;
 mod parity;
 mod real_size;

@@ -3,10 +3,12 @@
 //!
 //! - `pass` runs one forward pass, which mixes prefill and decoding. `rows` has its inputs, and
 //!   `drafts` adds draft tokens to them.
+//! - `ahead` lets a GPU start the next pass early.
 //! - `prompts` prefills each prompt once for all its completions, with prefix caching.
 //! - `memory` keeps the KV cache within its limit, by preemption if necessary.
 //! - `utilization` measures the use of a GPU's memory and bandwidth.
 
+mod ahead;
 mod drafts;
 mod memory;
 mod pass;
@@ -180,6 +182,9 @@ pub struct Engine {
     sequences: Vec<Option<Sequence>>,
     prompts: PromptCache,
     drafter: Option<Drafter>,
+    /// The number of passes since the drafter last proposed many tokens.
+    quiet_passes: usize,
+    last_pass_ended: Instant,
     adapter: PolicyAdapter,
     /// The adapter that replaces `adapter` as soon as `options.swap` allows it.
     next_adapter: Option<PolicyAdapter>,
@@ -242,6 +247,8 @@ impl Engine {
             logits: Vec::new(),
             events: Vec::new(),
             token_events: false,
+            quiet_passes: 0,
+            last_pass_ended: Instant::now(),
             steps: 0,
             shortages: 0,
             measured_cache_bytes: 0,

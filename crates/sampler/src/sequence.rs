@@ -132,6 +132,15 @@ impl Sequence {
         self.sampling_input.clone()
     }
 
+    /// Returns the random number for the token after the next one.
+    pub(crate) fn later_uniform(&self) -> f64 {
+        self.uniforms.clone().next_uniform()
+    }
+
+    pub(crate) fn has_grammar(&self) -> bool {
+        self.grammar.is_some()
+    }
+
     pub(crate) fn progress(&self) -> RunningSample {
         RunningSample {
             group_id: self.request.id,

@@ -112,6 +112,7 @@ class Attention:
             [1, KV_HEADS, SPLITS],
             128,
             [qkv, self.rope_struct(saved_kv=0), self.cache_struct(row), partials, 1],
+            shared_bytes=2 * (256 + 16) * HEAD_DIM + 512,
         )
 
         output = gpu.allocate(2 * HIDDEN)

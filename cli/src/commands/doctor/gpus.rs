@@ -198,7 +198,7 @@ fn run_self_test(gpu: &Gpu, config: &ModelConfig, options: &LoadOptions) -> (Sta
         .checks
         .iter()
         .map(|check| check.error / check.tolerance);
-    let result = format!(
+    let mut result = format!(
         "passed in {:.1} s, with errors of up to {:.0} % of the tolerance; {}, {} CUDA graphs",
         report.seconds,
         100.0 * shares.fold(0.0, f32::max),
@@ -209,6 +209,9 @@ fn run_self_test(gpu: &Gpu, config: &ModelConfig, options: &LoadOptions) -> (Sta
         },
         if gpu.uses_graphs() { "with" } else { "without" },
     );
+    for name in gpu.optional_kernels() {
+        result += &format!(", {name}");
+    }
     match &gpu.warnings()[earlier_warnings..] {
         [] => (Status::Ok, result),
         warnings => (

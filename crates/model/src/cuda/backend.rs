@@ -257,6 +257,7 @@ impl Decoder {
             let (tokens, first) = prompt.next(n);
             let rows = PassRows {
                 tokens,
+                earlier: None,
                 wanted: &every,
                 requests: requests.get(first..first + n).unwrap_or_default(),
                 states: &states.addresses(),

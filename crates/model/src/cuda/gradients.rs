@@ -1,6 +1,6 @@
 //! LoRA gradients on a GPU. They stay there during gradient accumulation over micro-batches.
 
-use std::{any::Any, sync::Arc};
+use std::{any::Any, hint::black_box, sync::Arc};
 
 use candle_core::Tensor;
 
@@ -8,6 +8,7 @@ use super::{Buffer, Gpu, ops::add_gradients::add_gradients};
 use crate::{
     adapter::Adapter,
     gradients::{GradientSums, LayerGradients, another_adapter},
+    kernels::thread_pool,
 };
 use tina_model_files::Result;
 
@@ -52,6 +53,8 @@ impl GradientSums for CudaGradients {
 
     fn to_values(&self) -> Result<Vec<f32>> {
         let mut values = vec![0.0; self.values.len()];
+        // The copy would take the page faults on one thread, and they cost more than it does.
+        thread_pool::for_each_chunk(&mut values, 1 << 20, |_, chunk| black_box(chunk).fill(0.0));
         self.values.read(0, &mut values)?;
         Ok(values)
     }

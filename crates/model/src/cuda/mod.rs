@@ -52,6 +52,7 @@ pub use passes::{sampling_memory::gpu_sampling_bytes, vocabulary::gpu_logit_chun
 pub use self_test::{CheckResult, SelfTestReport, self_test};
 pub(crate) use self_test::{Coverage, pass_self_test};
 pub use speed::GpuSpeed;
+use weights::AdapterLayout;
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
 pub use workbench::{OperationTime, Workbench};
 
@@ -66,6 +67,8 @@ pub(crate) struct CudaModel {
     rotary: RotaryEmbedding,
     /// The type in which the weights are stored.
     pub(crate) dtype: Dtype,
+    /// See [`Gpu::uses_sliced_matmul`]. A model keeps what it was loaded with, so that its bits never change.
+    is_sliced: bool,
     /// The mutable state that passes share. The mutex lets only one pass run at a time.
     state: Mutex<GpuState>,
 }
@@ -91,6 +94,8 @@ pub(crate) struct GpuState {
     weights: Weights,
     /// The adapter whose B matrices are currently fused into the frozen weights.
     adapter: Weak<CudaAdapter>,
+    /// The layout of the last adapter, which the CUDA graphs depend on.
+    adapter_layout: AdapterLayout,
     graphs: CudaGraphCache,
     /// The same GPU with a stream that is used only to capture CUDA graphs.
     capture_gpu: Gpu,
@@ -119,6 +124,7 @@ impl CudaModel {
             config: config.clone(),
             rotary: RotaryEmbedding::new(config),
             dtype,
+            is_sliced: gpu.uses_sliced_matmul(),
             state: Mutex::new(GpuState {
                 weights: Weights {
                     embedding: CudaLinear::new(gpu, &[embedding])?,
@@ -129,6 +135,7 @@ impl CudaModel {
                     norm: Buffer::from_slice(gpu, norm)?,
                 },
                 adapter: Weak::new(),
+                adapter_layout: AdapterLayout::default(),
                 graphs: CudaGraphCache::default(),
                 capture_gpu: gpu.capture_gpu()?,
                 matmuls,

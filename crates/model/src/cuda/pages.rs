@@ -8,6 +8,7 @@ use half::bf16;
 use super::{
     driver::growing::GrowingMemory,
     driver::{Buffer, Gpu},
+    passes::ahead::Lookahead,
 };
 use crate::{
     backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
@@ -37,6 +38,7 @@ pub(crate) struct CudaPages {
     count: usize,
     /// The number of floats in a sequence's recurrent state.
     state_floats: usize,
+    pub(super) lookahead: Lookahead,
 }
 
 impl CudaPages {
@@ -49,6 +51,7 @@ impl CudaPages {
             limit,
             memory: None,
             count: 0,
+            lookahead: Lookahead::default(),
         }
     }
 

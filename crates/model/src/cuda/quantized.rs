@@ -40,9 +40,8 @@ pub(super) struct QuantizedWeights {
     pub(super) bits: Bits,
     out_features: usize,
     in_features: usize,
-    /// The GPU address of the adapter's B matrix multiplied by the LoRA scale, `[out_features,
-    /// lora_cols]`.
-    pub(super) b: u64,
+    /// The loaded adapter's B matrix multiplied by the LoRA scale, `[out_features, lora_cols]`.
+    pub(super) b: Option<Buffer<bf16>>,
 }
 
 impl QuantizedWeights {
@@ -64,7 +63,7 @@ impl QuantizedWeights {
             bits: all.bits,
             out_features: all.rows,
             in_features: all.inner,
-            b: 0,
+            b: None,
         })
     }
 
@@ -89,7 +88,7 @@ impl QuantizedWeights {
     ) -> Result<()> {
         let args = QuantizedMatmulArgs {
             x,
-            lora_b: self.b,
+            lora_b: address(&self.b),
             residual: if out == OutputMode::AccumulateF32 {
                 residual
             } else {
@@ -127,7 +126,7 @@ impl QuantizedWeights {
         .launch(gpu, self.bits, rows)?;
         if lora_cols > 0 {
             let size = size_of::<bf16>() as u64;
-            let from = self.b + (first * lora_cols) as u64 * size;
+            let from = address(&self.b) + (first * lora_cols) as u64 * size;
             let to = to + self.in_features as u64 * size;
             copy_columns(gpu, (from, lora_cols), (to, stride), lora_cols, rows)?;
         }

@@ -36,7 +36,7 @@ impl Gpu {
             |i: usize| bf16::from_f32((mix(i as u64) >> 40) as f32 / (1 << 23) as f32 - 1.0);
         let noise: Vec<bf16> = (0..2 * values).map(noise).collect();
         let mut memory = Buffer::<bf16>::zeros(self, 8 * values)?;
-        memory.write(&noise)?;
+        memory.write(0, &noise)?;
         let half = (memory.at(0), 4 * size);
         let copying = seconds(self, || {
             copy_columns(

@@ -8,7 +8,7 @@ use half::bf16;
 
 use super::{
     CudaModel,
-    driver::{Buffer, Gpu},
+    driver::{Buffer, Gpu, resize_buffer},
     ops::copy::copy_columns,
     quantized::QuantizedWeights,
 };
@@ -20,6 +20,7 @@ use crate::{
     kernels::{
         bf16::{round, to_bf16},
         blocks::Blocks,
+        thread_pool,
     },
     load::{LayerNorms, RmsNorm},
 };
@@ -43,6 +44,8 @@ pub(super) const DOWN: usize = 3;
 /// The number of LoRA columns (x Aᵀ) is padded to a multiple of `LORA_ALIGNMENT`. In bf16 that is
 /// one 32-byte memory sector.
 const LORA_ALIGNMENT: usize = 16;
+/// Rows of weights start at multiples of 128 bytes, so that a tile's row is one line of the cache.
+pub(super) const ROW_ALIGNMENT: usize = 64;
 /// Each module's LoRA columns (x Aᵀ) start at a multiple of `PAIR_ALIGNMENT` columns, which is 16
 /// bytes in bf16.
 const PAIR_ALIGNMENT: usize = 8;
@@ -130,6 +133,9 @@ pub(crate) struct CudaLinear {
     pub(super) weights: CudaWeights,
     pub(crate) out_features: usize,
     pub(super) in_features: usize,
+    /// The stacked A matrices of the loaded adapter, `[lora_cols, in_features]`. Every adapter is copied
+    /// to the same addresses, so that CUDA graphs stay valid.
+    pub(super) lora_a: Option<Buffer<bf16>>,
 }
 
 #[derive(Debug)]
@@ -176,30 +182,46 @@ impl CudaLinear {
             weights,
             out_features,
             in_features,
+            lora_a: None,
         })
     }
 
-    /// Copies the LoRA matrix `b`, `[out_features, lora_cols]`, into the columns after the frozen weights.
-    fn adapt(&mut self, gpu: &Gpu, b: u64, lora_cols: usize) -> Result<()> {
+    /// Copies A, and copies B into the columns after the frozen weights.
+    fn adapt(&mut self, gpu: &Gpu, adapter: &Buffer<bf16>, layout: &FusedLoraLayout) -> Result<()> {
         let (out_features, in_features) = (self.out_features, self.in_features);
-        let (values, room) = match &mut self.weights {
-            CudaWeights::Bf16 { values, room } => (values, room),
-            CudaWeights::Blocks(blocks) => {
-                blocks.b = b;
-                return Ok(());
+        let lora_cols = layout.lora_cols;
+        let a = resize_buffer(gpu, &mut self.lora_a, lora_cols * in_features)?;
+        copy_columns(
+            gpu,
+            (adapter.at(layout.a), in_features),
+            (a, in_features),
+            in_features,
+            lora_cols,
+        )?;
+
+        let b = match &mut self.weights {
+            CudaWeights::Bf16 { values, room } => {
+                if lora_cols > *room {
+                    let stride = in_features + lora_cols.next_multiple_of(ROW_ALIGNMENT);
+                    let wider = Buffer::new(gpu, out_features * stride)?;
+                    let from = (values.at(0), in_features + *room);
+                    copy_columns(gpu, from, (wider.at(0), stride), in_features, out_features)?;
+                    (*values, *room) = (wider, stride - in_features);
+                }
+                (values.at(in_features), in_features + *room)
             }
+            CudaWeights::Blocks(blocks) => (
+                resize_buffer(gpu, &mut blocks.b, out_features * lora_cols)?,
+                lora_cols,
+            ),
         };
-        if lora_cols > *room {
-            let wider = Buffer::new(gpu, out_features * (in_features + lora_cols))?;
-            let (from, to) = (
-                (values.at(0), in_features + *room),
-                (wider.at(0), in_features + lora_cols),
-            );
-            copy_columns(gpu, from, to, in_features, out_features)?;
-            (*values, *room) = (wider, lora_cols);
-        }
-        let to = (values.at(in_features), in_features + *room);
-        copy_columns(gpu, (b, lora_cols), to, lora_cols, out_features)
+        copy_columns(
+            gpu,
+            (adapter.at(layout.b), lora_cols),
+            b,
+            lora_cols,
+            out_features,
+        )
     }
 }
 
@@ -208,13 +230,17 @@ impl CudaLinear {
 pub(crate) struct CudaAdapter {
     weights: Buffer<bf16>,
     /// The offsets into `weights`, by layer and matmul.
-    layouts: Vec<[FusedLoraLayout; 4]>,
+    pub(super) layout: AdapterLayout,
 }
+
+/// Adapters with the same layout need the same kernel launches.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct AdapterLayout(Vec<[FusedLoraLayout; 4]>);
 
 /// The offsets of one fused matmul's LoRA weights in the adapter's buffer: the stacked A
 /// `[lora_cols, in_features]`, and B times the LoRA scale `[out_features, lora_cols]`. The modules' A matrices
 /// are concatenated by rows, so their B matrices form a block-diagonal matrix.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct FusedLoraLayout {
     a: usize,
     b: usize,
@@ -223,7 +249,7 @@ struct FusedLoraLayout {
 }
 
 /// The position of one module's LoRA pair within its fused matmul.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PairLayout {
     pub(super) module: LoraModule,
     pub(super) rank: usize,
@@ -291,57 +317,81 @@ pub(super) fn lora_columns(lora: Option<&LoraConfig>) -> [usize; 4] {
 
 impl CudaAdapter {
     pub(crate) fn new(gpu: &Gpu, adapter: &Adapter, model: &ModelConfig) -> Result<Self> {
-        let (mut values, scale) = (Vec::new(), adapter.config.scale());
-        let mut layouts = Vec::with_capacity(adapter.layers.len());
-        let (all_lora_cols, mut parameter) = (lora_columns(Some(&adapter.config)), 0);
-        for (index, pairs) in adapter.layers.iter().enumerate() {
-            let mut layer: [FusedLoraLayout; 4] = Default::default();
-            for ((layout, modules), lora_cols) in
-                layer.iter_mut().zip(FUSED_MODULES).zip(all_lora_cols)
-            {
-                layout.lora_cols = lora_cols;
-                layout.stack(pairs, modules, scale, (model, index), &mut values)?;
+        let packed = thread_pool::map(adapter.layers.len(), |index| {
+            pack_layer(adapter, model, index)
+        });
+        let packed: Vec<_> = packed.into_iter().collect::<Result<_>>()?;
+        let mut weights = Buffer::new(gpu, packed.iter().map(|(_, values)| values.len()).sum())?;
+
+        let mut layouts = Vec::with_capacity(packed.len());
+        let (mut start, mut parameter) = (0, 0);
+        for (index, (mut layer, values)) in packed.into_iter().enumerate() {
+            weights.write(start, &values)?;
+            for layout in &mut layer {
+                layout.a += start;
+                layout.b += start;
                 for pair in &mut layout.pairs {
                     pair.parameter = parameter;
                     parameter +=
                         pair.rank * (model.widths(index, pair.module).0 + pair.out_features);
                 }
             }
+            start += values.len();
             layouts.push(layer);
         }
         Ok(Self {
-            weights: Buffer::from_slice(gpu, &values)?,
-            layouts,
+            weights,
+            layout: AdapterLayout(layouts),
         })
     }
 
-    /// Copies the adapter's B matrices into the fused weights of `layers`.
+    /// Copies the adapter's matrices into `layers`.
     pub(super) fn load_adapter(&self, gpu: &Gpu, layers: &mut [CudaLayer]) -> Result<()> {
-        for (layer, layouts) in layers.iter_mut().zip(&self.layouts) {
+        for (layer, layouts) in layers.iter_mut().zip(&self.layout.0) {
             for (linear, layout) in layer.linears.iter_mut().zip(layouts) {
                 if layout.lora_cols > 0 {
-                    linear.adapt(gpu, self.weights.at(layout.b), layout.lora_cols)?;
+                    linear.adapt(gpu, &self.weights, layout)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns the address and row count of a matmul's stacked A matrices.
-    pub(super) fn lora_a(&self, layer: usize, matmul: usize) -> (u64, usize) {
-        let layout = &self.layouts[layer][matmul];
-        (self.weights.at(layout.a), layout.lora_cols)
+    pub(super) fn lora_cols(&self, layer: usize, matmul: usize) -> usize {
+        self.layout.0[layer][matmul].lora_cols
     }
 
     pub(super) fn pairs(&self, layer: usize, matmul: usize) -> &[PairLayout] {
-        &self.layouts[layer][matmul].pairs
+        &self.layout.0[layer][matmul].pairs
     }
 
     /// The largest number of LoRA columns in any matmul.
     pub(super) fn widest(&self) -> usize {
-        let all = self.layouts.iter().flatten();
+        let all = self.layout.0.iter().flatten();
         all.map(|layout| layout.lora_cols).max().unwrap_or(0)
     }
+}
+
+/// Returns a layer's LoRA matrices in bf16, with their offsets in these values.
+fn pack_layer(
+    adapter: &Adapter,
+    model: &ModelConfig,
+    index: usize,
+) -> Result<([FusedLoraLayout; 4], Vec<bf16>)> {
+    let mut layer: [FusedLoraLayout; 4] = Default::default();
+    let mut values = Vec::new();
+    let all_lora_cols = lora_columns(Some(&adapter.config));
+    for ((layout, modules), lora_cols) in layer.iter_mut().zip(FUSED_MODULES).zip(all_lora_cols) {
+        layout.lora_cols = lora_cols;
+        layout.stack(
+            &adapter.layers[index],
+            modules,
+            adapter.config.scale(),
+            (model, index),
+            &mut values,
+        )?;
+    }
+    Ok((layer, values))
 }
 
 impl FusedLoraLayout {

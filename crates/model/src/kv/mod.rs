@@ -12,10 +12,12 @@
 //! prefix caching in vLLM).
 //!
 //! - `prompts`: prompts during chunked prefill
+//! - `ahead`: the pass that a GPU starts early
 //! - `pool`: the page allocator, with reference counts and LRU eviction
 //! - `state`: the states of recurrent layers, which have no keys and values
 //! - `prefix`: the prefix cache, which finds pages by a hash of their tokens
 
+mod ahead;
 mod pool;
 mod prefix;
 mod prompts;
@@ -77,6 +79,8 @@ pub struct KvCache {
     pool: PagePool,
     /// Every sequence's state holds a clone of this, so its reference count gives their number.
     live_states: Arc<()>,
+    /// See [`KvCache::expect_next_pass`].
+    next_uniforms: Vec<f64>,
 }
 
 #[derive(Debug, Default)]
@@ -98,6 +102,7 @@ struct Slot {
     prefix_hash: Option<u64>,
     /// The value of `prefix_hash` after each token of the last pass.
     pass_hashes: Vec<Option<u64>>,
+    queued: Option<ahead::QueuedRow>,
 }
 
 impl Slot {
@@ -138,6 +143,7 @@ impl KvCache {
             slots: (0..slots).map(|_| Slot::default()).collect(),
             pool: PagePool::new(storage),
             live_states: Arc::default(),
+            next_uniforms: Vec::new(),
         })
     }
 
@@ -273,6 +279,7 @@ impl KvCache {
                 .then(|| prefix_hashes(0, &prompt.tokens).last())
                 .flatten(),
             pass_hashes: Vec::new(),
+            queued: None,
         };
         Ok(())
     }

@@ -102,7 +102,10 @@ fn fall_back(decoder: &Decoder, failed: &Comparison) -> Result<()> {
     let device = decoder.device();
     let mut fallback = None;
     if let Device::Cuda(gpu) = device {
-        fallback = gpu.fall_back_to_ptx()?;
+        fallback = gpu.fall_back_to_portable();
+        if fallback.is_none() {
+            fallback = gpu.fall_back_to_ptx()?;
+        }
         if fallback.is_none() && matches!(failed.part, Part::Decoding { .. }) {
             fallback = gpu.fall_back_to_plain_launches();
         }

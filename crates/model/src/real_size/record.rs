@@ -58,10 +58,11 @@ fn describe_device(device: &Device) -> Result<String> {
     let software = match device {
         Device::Cpu => String::new(),
         Device::Cuda(gpu) => format!(
-            "{}; precompiled kernels: {}; CUDA graphs: {}",
+            "{}; precompiled kernels: {}; CUDA graphs: {}; optional kernels: {:?}",
             gpu.describe()?,
             gpu.uses_machine_code(),
-            gpu.uses_graphs()
+            gpu.uses_graphs(),
+            gpu.optional_kernels()
         ),
         Device::Torch(_) => tina_torch::installed()?,
     };

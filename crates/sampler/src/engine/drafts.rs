@@ -3,10 +3,13 @@
 
 use std::sync::atomic::Ordering;
 
-use tina_model::Decoder;
+use tina_model::{Decoder, SampleSpec};
 
 use super::{Engine, EngineOptions, rows::BatchRows};
 use crate::speculation::{DraftContext, DraftRequest, Drafter, Roofline, SampledTokens};
+
+/// Draft tokens, each with the inputs for sampling the token after it.
+pub(super) type Draft = Vec<(u32, SampleSpec)>;
 
 /// A sequence before a pass gives it new tokens.
 pub(super) struct SequenceBefore {
@@ -34,9 +37,12 @@ pub(super) fn new_drafter(
 }
 
 impl Engine {
-    /// Appends draft tokens to the decoding rows of a pass that also prefills `prompt_rows` tokens.
-    pub(super) fn add_drafts(&mut self, batch: &mut BatchRows, prompt_rows: usize) {
-        let Some(drafter) = &self.drafter else { return };
+    /// Returns a draft for each row of a pass that also prefills `prompt_rows` tokens.
+    pub(super) fn propose_drafts(&self, batch: &BatchRows, prompt_rows: usize) -> Vec<Draft> {
+        let mut checked = vec![Vec::new(); batch.rows.len()];
+        let Some(drafter) = &self.drafter else {
+            return checked;
+        };
         let mut requests = Vec::with_capacity(batch.rows.len());
         let mut drafting = Vec::with_capacity(batch.rows.len());
         for (index, row) in batch.rows.iter().enumerate() {
@@ -52,13 +58,16 @@ impl Engine {
         }
 
         let drafts = drafter.draft(&requests, prompt_rows + batch.tokens());
-        let mut checked = vec![Vec::new(); batch.rows.len()];
         for ((index, sequence), draft) in drafting.into_iter().zip(drafts) {
             if !draft.is_empty() {
                 checked[index] = sequence.check_draft(&draft);
             }
         }
+        checked
+    }
 
+    /// Appends the drafts to their rows, if there is memory for all of them.
+    pub(super) fn add_drafts(&mut self, batch: &mut BatchRows, checked: Vec<Draft>) {
         let mut pages = 0;
         for &(slot, row) in &batch.sequences {
             if !checked[row].is_empty() {

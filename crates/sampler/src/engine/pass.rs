@@ -119,7 +119,16 @@ impl Engine {
         let started = Instant::now();
         let prompt_rows: usize = plan.prompts.iter().map(|(_, rows)| rows).sum();
         let mut batch = BatchRows::new(plan, &self.sequences, &self.cache, &self.decoder);
-        self.add_drafts(&mut batch, prompt_rows);
+        let drafts = self.propose_drafts(&batch, prompt_rows);
+        self.note_drafts(drafts.iter().map(Vec::len).sum(), batch.rows.len());
+        let is_queued =
+            prompt_rows == 0 && batch.rows.iter().all(|row| self.cache.is_queued(row.slot));
+        if self.can_run_ahead(plan) {
+            self.announce_next_pass(&batch);
+        } else if !is_queued {
+            self.add_drafts(&mut batch, drafts);
+        }
+
         let before = self.sequences_before(batch.sequences.iter().map(|(slot, _)| *slot));
         let tokens = self.forward_and_sample(plan, &batch)?;
         self.discard_rejected(&batch);
@@ -134,12 +143,19 @@ impl Engine {
         // Prefill rows are bound by arithmetic and need no logits, so their time says little about
         // that of decoding and of draft tokens.
         if prompt_rows == 0 {
-            let elapsed = started.elapsed();
+            // The GPU has begun a queued pass when the previous one ended.
+            let began = if is_queued {
+                self.last_pass_ended
+            } else {
+                started
+            };
+            let elapsed = began.elapsed();
             self.record_bandwidth(&batch, elapsed);
             if let Some(drafter) = &mut self.drafter {
                 drafter.roofline.record(rows, elapsed.as_secs_f64());
             }
         }
+        self.last_pass_ended = Instant::now();
         self.record_gpu_memory();
         Ok(tokens)
     }

@@ -48,10 +48,20 @@ pub(super) fn kernel_cost(args: &Arguments<'_>, memory: &mut Memory) -> Result<O
         "rms_norm" | "silu_and_mul" | "gelu_and_mul" => matmul_input(args, 4.0),
         "rms_norm_residual" => bytes(12.0 * int(5) * int(6)),
 
+        "sliced_matmul" => sliced_matmul(args),
+        "linear_output"
+        | "linear_output_residual"
+        | "linear_output_silu"
+        | "linear_output_gelu" => {
+            // The slices are still in the L2 cache, so only LoRA's B is read from memory.
+            bytes(2.0 * args.int_field(0, 36) * args.int_field(0, 40))
+        }
+
         // Attention. A thread block of the RoPE kernels handles four heads.
         "rope_and_cache" => bytes(6.0 * 4.0 * grid_x * head_dim),
         "copy_partial_pages" => bytes(8.0 * grid_x * grid_y * PAGE_TOKENS * int(2)),
         "flash_attention" => prefill_attention(args, memory)?,
+        "packed_attention" => packed_attention(args, memory)?,
         "attention_epilogue" => matmul_input(args, 2.0 + gate_bytes(args)),
         "decode_attention" => decode_attention(args, memory)?,
         "merge_attention_splits" => merge_splits(args, memory)?,
@@ -115,6 +125,16 @@ fn matmul_input(args: &Arguments<'_>, bytes_read: f64) -> Cost {
     Cost {
         bytes: (bytes_read + 2.0) * rows * columns + 2.0 * lora_columns * (rows + columns),
         flops: 2.0 * rows * columns * lora_columns,
+    }
+}
+
+fn sliced_matmul(args: &Arguments<'_>) -> Cost {
+    let [rows, inputs, outputs, lora_columns] =
+        [32, 36, 40, 44].map(|offset| args.int_field(0, offset));
+    let outputs = outputs + lora_columns;
+    Cost {
+        bytes: 2.0 * inputs * (rows + outputs) + 4.0 * rows * outputs,
+        flops: 2.0 * rows * inputs * outputs,
     }
 }
 
@@ -198,17 +218,32 @@ fn prefill_attention(args: &Arguments<'_>, memory: &mut Memory) -> Result<Cost> 
     })
 }
 
+/// Returns the rows of the tiles at `address`, and the pairs of rows that they multiply.
+fn packed_tiles(memory: &mut Memory, address: u64, tiles: f64) -> Result<(f64, f64)> {
+    let mut rows = 0.0;
+    let mut pairs = 0.0;
+    for [_, count, _, _, first_len, second_len] in read_structs(memory, address, tiles)? {
+        rows += f64::from(count);
+        pairs += f64::from(count) * f64::from(first_len + second_len);
+    }
+    Ok((rows, pairs))
+}
+
+fn packed_attention(args: &Arguments<'_>, memory: &mut Memory) -> Result<Cost> {
+    let [heads, tiles, _] = args.grid;
+    let (rows, pairs) = packed_tiles(memory, args.pointer_field(0, 16), tiles)?;
+    Ok(Cost {
+        bytes: 4.0 * args.variant * rows * (heads + args.int_field(0, 48)),
+        flops: 4.0 * args.variant * heads * pairs,
+    })
+}
+
 /// Each part of a head recomputes the scores and their gradient. Each of the `outputs`, dQ or dK and
 /// dV, takes one more matmul and is written in f32.
 fn attention_backward(args: &Arguments<'_>, memory: &mut Memory, outputs: f64) -> Result<Cost> {
     let [heads, tiles, parts] = args.grid;
     let kv_heads = args.int_field(0, 48);
-    let mut rows = 0.0;
-    let mut pairs = 0.0;
-    for [_, count, _, _, first_len, second_len] in read_structs(memory, args.pointer(1), tiles)? {
-        rows += f64::from(count);
-        pairs += f64::from(count) * f64::from(first_len + second_len);
-    }
+    let (rows, pairs) = packed_tiles(memory, args.pointer(1), tiles)?;
 
     let head_dim = args.variant;
     Ok(Cost {

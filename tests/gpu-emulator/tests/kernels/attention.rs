@@ -170,15 +170,12 @@ struct Engine<'a> {
     tables: u64,
     /// The number of pages per sequence.
     table: usize,
-    /// The number of thread blocks among which one token's KV splits are divided in split-KV
-    /// decoding.
-    dealt: usize,
     /// Whether several rows of one sequence are draft tokens, and not a prefill chunk.
     has_drafts: bool,
 }
 
 impl<'a> Engine<'a> {
-    fn new(model: &'a AttentionShape, longest: usize, dealt: usize) -> Self {
+    fn new(model: &'a AttentionShape, longest: usize) -> Self {
         let (mut gpu, table) = (Gpu::new(), longest.div_ceil(PAGE));
         let size = model.kv_heads * 2 * PAGE * model.width;
         let pages = gpu.put(&vec![bf16::ZERO; 2 * table * size]);
@@ -191,7 +188,6 @@ impl<'a> Engine<'a> {
             pages,
             tables,
             table,
-            dealt,
             has_drafts: false,
         }
     }
@@ -322,8 +318,15 @@ impl<'a> Engine<'a> {
             .and(self.model.window());
         let stores_keys = i32::from(!self.has_drafts);
         let parameters = rows_of_heads.with(cache).with(&parts).and(stores_keys);
-        let grid = [rows, kv_heads, self.dealt];
-        gpu.launch(&format!("decode_attention_{width}"), grid, 128, parameters);
+        let grid = [rows, kv_heads, splits];
+        let shared = 2 * (SPLIT * width.min(128) + 16 * width) + 512;
+        gpu.launch_with_shared(
+            &format!("decode_attention_{width}"),
+            grid,
+            128,
+            shared,
+            parameters,
+        );
         let gate = parts.and(places).and(0u64).and(0i32).and(width as i32);
         out.write(gpu, "merge_attention_splits", gate);
     }
@@ -363,8 +366,8 @@ impl<'a> Engine<'a> {
 
 /// Prefills a prompt in two chunks, batching the second with the start of another sequence, and
 /// then runs decoding steps.
-fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
-    let mut engine = Engine::new(model, prompt + 2, dealt);
+fn check(model: &AttentionShape, prompt: usize) {
+    let mut engine = Engine::new(model, prompt + 2);
     let chunk = |from: usize, to: usize| (from..to).map(|at| (0, at)).collect::<Vec<_>>();
     let first = engine.step(&chunk(0, prompt - 5), false);
     let second = [chunk(prompt - 5, prompt), vec![(1, 0), (1, 1)]].concat();
@@ -400,7 +403,7 @@ fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
 fn draft_tokens_that_fit_in_one_mma_share_their_read_of_the_kv_cache() -> Result<(), String> {
     with_gpu(|| {
         let kv_bytes_loaded = |model, tokens: usize| {
-            let mut engine = Engine::new(model, 64, 1);
+            let mut engine = Engine::new(model, 64);
             engine.has_drafts = true;
             engine.step(
                 &(50..50 + tokens)
@@ -423,10 +426,10 @@ fn draft_tokens_that_fit_in_one_mma_share_their_read_of_the_kv_cache() -> Result
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn paged_attention_matches_the_reference_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
-        check(&SMOLLM2, 530, 1);
-        check(&QWEN2, 270, 3);
-        check(&QWEN3, 20, 1);
-        check(&GEMMA3, 530, 2);
+        check(&SMOLLM2, 530);
+        check(&QWEN2, 270);
+        check(&QWEN3, 20);
+        check(&GEMMA3, 530);
     })
 }
 
@@ -438,7 +441,7 @@ fn rows_without_a_token_give_zeros_on_any_gpu() -> Result<(), String> {
             &[(0, 0), (1, NOWHERE)][..],
             &[(0, 0), (0, 1), (1, NOWHERE), (2, NOWHERE)],
         ] {
-            let mut engine = Engine::new(&SMOLLM2, 32, 1);
+            let mut engine = Engine::new(&SMOLLM2, 32);
             let out = engine.step(step, false);
             let (row, empty) = out.split_at(out.len() / 2);
             assert!(

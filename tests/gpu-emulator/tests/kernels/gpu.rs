@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cudarc::driver::{CudaSlice, CudaStream, DevicePtr, result};
+use cudarc::driver::{CudaSlice, CudaStream, DevicePtr, result, sys::CUfunction_attribute};
 use half::bf16;
 
 use crate::modules::{CONTEXT, module_with};
@@ -108,8 +108,22 @@ impl Gpu {
         threads: u32,
         parameters: Parameters,
     ) {
+        self.launch_with_shared(name, grid, threads, 0, parameters);
+    }
+
+    /// Like [`Self::launch`], with this many bytes of dynamic shared memory.
+    pub(crate) fn launch_with_shared(
+        &mut self,
+        name: &str,
+        grid: [usize; 3],
+        threads: u32,
+        shared: usize,
+        parameters: Parameters,
+    ) {
         let module = module_with(name);
         let function = module.on_gpu.load_function(name).unwrap();
+        let limit = CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
+        function.set_attribute(limit, shared as i32).unwrap();
         let signature = module.parsed.kernel(name).unwrap();
 
         // The last struct may lack its trailing padding.
@@ -128,8 +142,17 @@ impl Gpu {
         let (function, stream) = (function.cu_function(), self.stream.cu_stream());
         // SAFETY: there is a pointer for each parameter of the kernel's signature, and `bytes` has
         // room for all of them.
-        unsafe { result::launch_kernel(function, grid, (threads, 1, 1), 0, stream, &mut pointers) }
-            .expect(name);
+        unsafe {
+            result::launch_kernel(
+                function,
+                grid,
+                (threads, 1, 1),
+                shared as u32,
+                stream,
+                &mut pointers,
+            )
+        }
+        .expect(name);
         self.stream.synchronize().expect(name);
     }
 }

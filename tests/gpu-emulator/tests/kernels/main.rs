@@ -16,5 +16,6 @@ mod modules;
 mod ptx;
 mod rows;
 mod sampling;
+mod sliced;
 mod switch;
 mod training;

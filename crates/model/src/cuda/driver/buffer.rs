@@ -35,14 +35,14 @@ impl<T: DeviceRepr> Buffer<T> {
 
     pub(crate) fn from_slice(gpu: &Gpu, values: &[T]) -> Result<Self> {
         let mut buffer = Self::new(gpu, values.len())?;
-        buffer.write(values)?;
+        buffer.write(0, values)?;
         Ok(buffer)
     }
 
-    /// Copies `values` from the host to the start of the buffer.
-    pub(crate) fn write(&mut self, values: &[T]) -> Result<()> {
+    /// Copies `values` from the host to the buffer, from index `first` on.
+    pub(crate) fn write(&mut self, first: usize, values: &[T]) -> Result<()> {
         let stream = self.0.stream().clone();
-        Ok(stream.memcpy_htod(values, &mut self.0)?)
+        Ok(stream.memcpy_htod(values, &mut self.0.slice_mut(first..))?)
     }
 
     /// Copies values to the host, starting at index `first`. The call waits until all queued GPU
@@ -59,6 +59,12 @@ impl<T: DeviceRepr> Buffer<T> {
         let mut part = Self::on_stream(stream, range.len())?;
         stream.memcpy_dtod(&self.0.slice(range), &mut part.0)?;
         Ok(part)
+    }
+
+    /// Copies the first `len` values of another buffer to the start of this one.
+    pub(crate) fn copy_from(&mut self, other: &Self, len: usize) -> Result<()> {
+        let stream = self.0.stream().clone();
+        Ok(stream.memcpy_dtod(&other.0.slice(..len), &mut self.0)?)
     }
 
     /// The GPU address of the element at `index`.

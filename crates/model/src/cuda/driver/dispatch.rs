@@ -38,6 +38,7 @@ pub(super) struct Dispatch {
     allows_hopper: AtomicBool,
     /// A kernel named `NAME__VARIANT` replaces `NAME`. Only the workbench sets this.
     variant: Option<String>,
+    uses_sliced_matmul: AtomicBool,
     uses_graphs: AtomicBool,
     /// The kernels that have run since [`Gpu::trace`] began, or `None` outside of it.
     trace: Mutex<Option<Vec<String>>>,
@@ -50,20 +51,26 @@ pub(super) struct Dispatch {
 impl Dispatch {
     pub(super) fn new(context: &Arc<CudaContext>) -> Result<Self> {
         let switches = GpuSwitches::from_environment()?;
+        let target = if switches.hopper {
+            Target::for_capability(context.compute_capability()?)
+        } else {
+            Target::Portable
+        };
         let machine_code = if switches.machine_code {
-            Kernels::load_precompiled(context)?.map(Arc::new)
+            Kernels::load_precompiled(context, target)?.map(Arc::new)
         } else {
             None
         };
         let ptx = match machine_code {
             Some(_) => OnceLock::new(),
-            None => OnceLock::from(Arc::new(Kernels::compile_ptx(context)?)),
+            None => OnceLock::from(Arc::new(Kernels::compile_ptx(context, target)?)),
         };
         Ok(Self {
             machine_code,
             ptx,
             allows_hopper: AtomicBool::new(switches.hopper),
             variant: None,
+            uses_sliced_matmul: AtomicBool::new(switches.sliced),
             uses_graphs: AtomicBool::new(switches.graphs),
             trace: Mutex::default(),
             timer: Mutex::default(),
@@ -120,6 +127,7 @@ impl Gpu {
             ptx: own.ptx.clone(),
             allows_hopper: AtomicBool::new(variant != PORTABLE && own.target() == Target::Hopper),
             variant: is_known.then(|| variant.to_owned()),
+            uses_sliced_matmul: AtomicBool::new(self.uses_sliced_matmul()),
             uses_graphs: AtomicBool::new(self.uses_graphs()),
             trace: Mutex::default(),
             timer: Mutex::default(),
@@ -130,6 +138,30 @@ impl Gpu {
             stream: Arc::clone(&self.stream),
             dispatch: Arc::new(dispatch),
         }))
+    }
+
+    /// Whether models that are loaded from now on sample with `sliced_matmul` instead of cuBLASLt. Training
+    /// then can't have the bits of sampling anyway, and uses `packed_attention`.
+    pub(crate) fn uses_sliced_matmul(&self) -> bool {
+        self.dispatch.uses_sliced_matmul.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn use_sliced_matmul(&self) {
+        self.dispatch
+            .uses_sliced_matmul
+            .store(true, Ordering::Relaxed);
+    }
+
+    /// Names the kernels in use that aren't the default, as `TINA_GPU` does.
+    pub fn optional_kernels(&self) -> Vec<&'static str> {
+        let mut names = Vec::new();
+        if self.target() == Target::Hopper {
+            names.push("hopper");
+        }
+        if self.uses_sliced_matmul() {
+            names.push("sliced");
+        }
+        names
     }
 
     pub fn uses_graphs(&self) -> bool {
@@ -168,9 +200,7 @@ impl Gpu {
             return None;
         }
         self.dispatch.allows_hopper.store(false, Ordering::Relaxed);
-        Some(
-            "the portable kernels instead of those for Hopper, which is slower (TINA_GPU=portable)",
-        )
+        Some("the portable kernels instead of those for Hopper (remove `hopper` from TINA_GPU)")
     }
 
     /// Stops using precompiled kernels, and describes the fallback. Returns `None` if it is in use.
@@ -178,7 +208,7 @@ impl Gpu {
         if !self.uses_machine_code() {
             return Ok(None);
         }
-        let kernels = Kernels::compile_ptx(self.stream()?.context())?;
+        let kernels = Kernels::compile_ptx(self.stream()?.context(), self.target())?;
         self.dispatch.ptx.get_or_init(|| Arc::new(kernels));
         Ok(Some(
             "kernels that the driver compiles from PTX instead of precompiled ones (TINA_GPU=ptx)",
@@ -218,7 +248,9 @@ impl Gpu {
         match launched.and_then(|()| self.check_for_fault()) {
             Err(ModelError::Gpu(fault)) if ModelError::Gpu(fault).is_kernel_fault() => {
                 // A fault ruins the CUDA context, so this process can't try a fallback itself.
-                let advice = if self.uses_machine_code() {
+                let advice = if self.target() == Target::Hopper {
+                    ". Remove `hopper` from TINA_GPU"
+                } else if self.uses_machine_code() {
                     ". TINA_GPU=ptx avoids the precompiled kernels, and may help"
                 } else {
                     ""

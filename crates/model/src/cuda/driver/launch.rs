@@ -1,11 +1,15 @@
 //! Kernel launches.
 
-use std::{ffi::c_void, ptr};
+use std::{ffi::c_void, ptr, sync::LazyLock};
 
 use cudarc::driver::{DriverError, result, sys};
 use tina_model_files::Result;
 
-use super::{Gpu, Target, modules::Kernel};
+use super::{Gpu, Target, libraries::load_driver, modules::Kernel};
+
+/// CUDA graphs can hold programmatic dependent launches from CUDA 12.3 on.
+static HAS_DEPENDENT_LAUNCH: LazyLock<bool> =
+    LazyLock::new(|| load_driver().is_ok_and(|version| version >= 12_030));
 
 /// The parameters of a kernel, in the order of its signature. `ops::kernels!` implements this.
 ///
@@ -34,13 +38,11 @@ impl Work {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Launch {
-    pub(crate) grid: [usize; 3],
-    pub(crate) threads: usize,
+    grid: [usize; 3],
+    threads: usize,
     /// The dynamic shared memory of a block.
-    pub(crate) shared_bytes: usize,
-    /// Lets a kernel for Hopper start before the previous kernel has ended (programmatic dependent
-    /// launch). It must call `wait_for_previous_kernel` before it touches memory that a kernel writes.
-    pub(crate) starts_early: bool,
+    shared_bytes: usize,
+    starts_early: bool,
     pub(crate) work: Work,
 }
 
@@ -52,6 +54,22 @@ impl Launch {
             shared_bytes: 0,
             starts_early: false,
             work,
+        }
+    }
+
+    pub(crate) fn with_shared_bytes(self, shared_bytes: usize) -> Self {
+        Self {
+            shared_bytes,
+            ..self
+        }
+    }
+
+    /// Lets a kernel for Hopper start before the previous kernel has ended (programmatic dependent
+    /// launch). `hopper.cuh` has the rules that it must follow.
+    pub(crate) fn starting_early(self) -> Self {
+        Self {
+            starts_early: true,
+            ..self
         }
     }
 }
@@ -93,7 +111,7 @@ impl Gpu {
         let threads = launch.threads as u32;
         let shared_bytes = launch.shared_bytes as u32;
         let function = kernel.with_shared_bytes(shared_bytes)?;
-        if !launch.starts_early || kernel.target != Target::Hopper {
+        if !launch.starts_early || kernel.target != Target::Hopper || !*HAS_DEPENDENT_LAUNCH {
             let block = (threads, 1, 1);
             // SAFETY: the caller vouches for the parameters.
             return unsafe {
@@ -101,6 +119,7 @@ impl Gpu {
             };
         }
 
+        kernel.prefer_shared_memory()?;
         let mut attribute = sys::CUlaunchAttribute {
             id: sys::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_PROGRAMMATIC_STREAM_SERIALIZATION,
             pad: [0; 4],

@@ -1,7 +1,7 @@
 //! Everything that calls NVIDIA's driver. Nothing here knows a model.
 //!
 //! - `gpu`: a device and its stream; `buffer`: arrays in its memory; `launch`: kernel launches;
-//!   `timer`: their durations
+//!   `timer`: their durations; `pinned`: host memory for asynchronous copies
 //! - `modules`: loads the kernels for a target; `dispatch`: the fallbacks that the self-test can
 //!   choose; `switches`: forcing them
 //! - `libraries`: finds the driver and cuBLASLt; `cublaslt`: bindings; `unavailable`: why a GPU can't
@@ -19,6 +19,7 @@ pub(crate) mod growing;
 pub(crate) mod launch;
 mod libraries;
 mod modules;
+mod pinned;
 mod pool;
 mod switches;
 pub(crate) mod timer;
@@ -30,5 +31,6 @@ pub(crate) use gpu::Graph;
 pub use gpu::{Gpu, GpuMemory};
 pub(crate) use launch::{Launch, Work};
 pub(crate) use modules::Target;
+pub(crate) use pinned::Pinned;
 pub(crate) use switches::GpuSwitches;
 pub use unavailable::GpuUnavailable;

@@ -5,8 +5,8 @@ use std::{
     collections::HashMap,
     path::Path,
     sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
     },
     time::Instant,
 };
@@ -18,7 +18,10 @@ use cudarc::{
 use tina_model_files::Result;
 use tracing::{info, warn};
 
-use crate::cuda::ptx::{self, Module};
+use crate::{
+    cuda::ptx::{self, Module},
+    lock,
+};
 
 /// What `.ci/kernels` compiles a source file for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +34,7 @@ pub(crate) enum Target {
 
 impl Target {
     /// Hopper's own instructions don't exist on later GPUs either.
-    fn for_capability(capability: (i32, i32)) -> Self {
+    pub(super) fn for_capability(capability: (i32, i32)) -> Self {
         match capability {
             (9, 0) => Self::Hopper,
             _ => Self::Portable,
@@ -51,18 +54,29 @@ pub(super) struct Kernel {
     function: CudaFunction,
     pub(super) target: Target,
     /// The most dynamic shared memory that the driver has been asked to allow.
-    shared_bytes: AtomicU32,
+    shared_bytes: Mutex<u32>,
+    prefers_shared_memory: AtomicBool,
 }
 
 impl Kernel {
     /// Returns the handle for a launch with this much dynamic shared memory.
     pub(super) fn with_shared_bytes(&self, bytes: u32) -> Result<sys::CUfunction, DriverError> {
-        if bytes > self.shared_bytes.load(Ordering::Relaxed) {
+        let mut allowed = lock(&self.shared_bytes);
+        if bytes > *allowed {
             let limit = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
             self.function.set_attribute(limit, bytes as i32)?;
-            self.shared_bytes.store(bytes, Ordering::Relaxed);
+            *allowed = bytes;
         }
         Ok(self.function.cu_function())
+    }
+
+    /// Kernels can only share an SM if they divide it alike between the L1 cache and shared memory.
+    pub(super) fn prefer_shared_memory(&self) -> Result<(), DriverError> {
+        if self.prefers_shared_memory.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let share = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_PREFERRED_SHARED_MEMORY_CARVEOUT;
+        self.function.set_attribute(share, 100)
     }
 }
 
@@ -77,20 +91,28 @@ pub(super) struct Kernels {
 
 impl Kernels {
     /// Returns `None` if there are no precompiled kernels that this GPU's driver accepts.
-    pub(super) fn load_precompiled(context: &Arc<CudaContext>) -> Result<Option<Self>> {
+    pub(super) fn load_precompiled(
+        context: &Arc<CudaContext>,
+        target: Target,
+    ) -> Result<Option<Self>> {
         let capability = context.compute_capability()?;
         let Ok(program) = std::env::current_exe() else {
             return Ok(None);
         };
         let read = |module: &Module| installed(&program, module, capability).map(Ptx::from_binary);
-        let loaded = Self::load(context, read, "precompiled").inspect_err(|error| {
+        let loaded = Self::load(context, target, read, "precompiled").inspect_err(|error| {
             warn!("the driver rejected the precompiled kernels; compiling from PTX: {error}");
         });
         Ok(loaded.ok().flatten())
     }
 
-    pub(super) fn compile_ptx(context: &Arc<CudaContext>) -> Result<Self> {
-        match Self::load(context, |module| Some(Ptx::from_src(module.text)), "PTX")? {
+    pub(super) fn compile_ptx(context: &Arc<CudaContext>, target: Target) -> Result<Self> {
+        match Self::load(
+            context,
+            target,
+            |module| Some(Ptx::from_src(module.text)),
+            "PTX",
+        )? {
             Some(kernels) => Ok(kernels),
             None => unreachable!("every module has PTX"),
         }
@@ -99,6 +121,7 @@ impl Kernels {
     /// Returns `None` if an image is missing.
     fn load(
         context: &Arc<CudaContext>,
+        target: Target,
         image: impl Fn(&Module) -> Option<Ptx>,
         form: &str,
     ) -> Result<Option<Self>> {
@@ -107,13 +130,19 @@ impl Kernels {
             return Ok(None);
         };
         let mut hopper = KernelsByName::new();
-        if Target::for_capability(context.compute_capability()?) == Target::Hopper {
+        if target == Target::Hopper {
             match load_target(context, Target::Hopper, &image) {
                 Ok(Some(loaded)) => hopper = loaded,
                 Ok(None) => return Ok(None),
                 // The emulator can report Hopper's capability, but runs only portable kernels.
                 Err(DriverError(sys::CUresult::CUDA_ERROR_NO_BINARY_FOR_GPU)) => {}
-                Err(error) => return Err(error.into()),
+                // A shortage of memory must not change the kernels, because it would change the bits.
+                Err(error @ DriverError(sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY)) => {
+                    return Err(error.into());
+                }
+                Err(error) => warn!(
+                    "the driver rejected the kernels for Hopper; using the portable ones: {error}"
+                ),
             }
         }
 
@@ -160,7 +189,8 @@ fn load_target(
             let kernel = Kernel {
                 function: loaded.load_function(name)?,
                 target,
-                shared_bytes: AtomicU32::new(0),
+                shared_bytes: Mutex::new(0),
+                prefers_shared_memory: AtomicBool::new(false),
             };
             kernels.insert(name, kernel);
         }

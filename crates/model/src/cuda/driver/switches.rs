@@ -1,13 +1,15 @@
-//! The environment variable `TINA_GPU`, which forces the fallbacks of the self-test.
+//! The environment variable `TINA_GPU`, which forces the fallbacks of the self-test, and turns on kernels
+//! that no card has timed yet.
 
 use tina_model_files::{ModelError, Result};
 
 const VARIABLE: &str = "TINA_GPU";
 
-/// What a GPU may use. Everything is on unless `TINA_GPU` turns it off.
+/// What a GPU may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GpuSwitches {
     pub(crate) hopper: bool,
+    pub(crate) sliced: bool,
     pub(crate) machine_code: bool,
     pub(crate) graphs: bool,
     pub(crate) self_test: bool,
@@ -24,7 +26,8 @@ impl GpuSwitches {
 
     fn parse(text: &str) -> Result<Self> {
         let mut switches = Self {
-            hopper: true,
+            hopper: false,
+            sliced: false,
             machine_code: true,
             graphs: true,
             self_test: true,
@@ -32,13 +35,14 @@ impl GpuSwitches {
         for word in text.split(',').map(str::trim) {
             match word {
                 "" => {}
-                "portable" => switches.hopper = false,
+                "hopper" => switches.hopper = true,
+                "sliced" => switches.sliced = true,
                 "ptx" => switches.machine_code = false,
                 "no-graphs" => switches.graphs = false,
                 "no-self-test" => switches.self_test = false,
                 _ => {
                     return Err(ModelError::Other(format!(
-                        "{VARIABLE}: `{word}` is unknown; list any of portable, ptx, no-graphs and no-self-test, separated by commas"
+                        "{VARIABLE}: `{word}` is unknown; list any of hopper, sliced, ptx, no-graphs and no-self-test, separated by commas"
                     )));
                 }
             }
@@ -52,10 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_word_turns_one_thing_off_and_a_typo_is_an_error() {
+    fn each_word_switches_one_thing_and_a_typo_is_an_error() {
         let switches = GpuSwitches::parse("ptx, no-graphs").unwrap();
         assert!(!switches.machine_code && !switches.graphs && switches.self_test);
-        assert!(switches.hopper && !GpuSwitches::parse("portable").unwrap().hopper);
+        assert!(!switches.hopper && !switches.sliced);
+        let switches = GpuSwitches::parse("hopper,sliced").unwrap();
+        assert!(switches.hopper && switches.sliced);
         let error = GpuSwitches::parse("nographs").unwrap_err().to_string();
         assert!(error.contains("`nographs` is unknown"), "{error}");
     }

@@ -10,6 +10,8 @@
 //
 // Grid: (heads, tiles, chunks of a head), 256 threads.
 #include "attention.cuh"
+#include "packed_tile.cuh"
+#include "warpgroup.cuh"
 
 struct AttentionBackwardArgs {
     const bf16* q;            // [rows, heads, head_dim], scaled by `rope_head`
@@ -25,21 +27,6 @@ struct AttentionBackwardArgs {
 // The number of streamed rows in one stage of the double buffer.
 template <int HEAD_DIM>
 constexpr int STAGE_ROWS = HEAD_DIM > 128 ? 16 : 32;
-
-// Up to 128 consecutive rows of a sequence, and the two ranges of rows that are streamed past them. For a completion's
-// queries, these are its prompt and itself.
-struct BackwardTile {
-    int first, count;
-    int start[2], len[2];
-
-    __device__ int row(int i) const { return i < len[0] ? start[0] + i : start[1] + i - len[0]; }
-
-    // Returns the index of one of the tile's own rows among the streamed rows.
-    template <bool DKV>
-    __device__ int index(int row) const {
-        return DKV ? row - start[0] : row - start[1] + len[0];
-    }
-};
 
 // Computes delta = rowsum(dO * O), and stores it next to the logsumexp. `out` and `d_out` are [rows, stride].
 //
@@ -114,7 +101,7 @@ __device__ inline void matmul_nn(float (&out)[HEAD_CHUNK<HEAD_DIM> / 8][4], cons
 
 template <int HEAD_DIM>
 __device__ inline void store_gradient(float* dst, const float (&out)[HEAD_CHUNK<HEAD_DIM> / 8][4],
-                                      const AttentionBackwardArgs& args, const BackwardTile& tile, const int (&rows)[2],
+                                      const AttentionBackwardArgs& args, const PackedTile& tile, const int (&rows)[2],
                                       int first) {
 #pragma unroll
     for (int r = 0; r < 2; r++) {
@@ -127,12 +114,12 @@ __device__ inline void store_gradient(float* dst, const float (&out)[HEAD_CHUNK<
 
 // With DKV, `dk_or_dq` gets dK, and otherwise dQ. dK and dV are written per query head, and `rope_backward` sums them.
 template <int HEAD_DIM, bool DKV>
-__device__ inline void attention_backward(const AttentionBackwardArgs& args, const BackwardTile* tiles, float* dk_or_dq,
+__device__ inline void attention_backward_mma(const AttentionBackwardArgs& args, const PackedTile* tiles, float* dk_or_dq,
                                           float* dv) {
     constexpr int STEP = STAGE_ROWS<HEAD_DIM>;
     __shared__ __align__(16) BackwardStage<HEAD_DIM> stages[2];
     const int first_dim = HEAD_DIM > HEAD_CHUNK<HEAD_DIM> ? blockIdx.z * HEAD_CHUNK<HEAD_DIM> : 0;
-    const BackwardTile tile = tiles[blockIdx.y];
+    const PackedTile tile = tiles[blockIdx.y];
     const int lane = threadIdx.x % 32, quad = lane / 4, quad_lane = lane % 4, streamed_rows = tile.len[0] + tile.len[1];
     const int head = blockIdx.x, key_head = head / (args.heads / args.kv_heads);
     const bf16* const keys = args.kv + key_head * HEAD_DIM;
@@ -223,27 +210,43 @@ __device__ inline void attention_backward(const AttentionBackwardArgs& args, con
     if (DKV) store_gradient<HEAD_DIM>(dv, out[DKV], args, tile, rows, first_dim);
 }
 
+#if HOPPER
+#include "attention_backward_hopper.cuh"
+#endif
+
+template <int HEAD_DIM, bool DKV>
+__device__ inline void attention_backward(const AttentionBackwardArgs& args, const PackedTile* tiles, float* dk_or_dq,
+                                          float* dv) {
+#if HOPPER
+    // Wider heads leave wgmma too few registers.
+    if constexpr (HEAD_DIM <= 128)
+        attention_backward_wgmma<HEAD_DIM, DKV>(args, tiles[blockIdx.y], dk_or_dq, dv);
+    else
+#endif
+        attention_backward_mma<HEAD_DIM, DKV>(args, tiles, dk_or_dq, dv);
+}
+
 KERNEL(256, 1)
-attention_backward_dkv_64(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
+attention_backward_dkv_64(AttentionBackwardArgs args, const PackedTile* tiles, float* dk, float* dv) {
     attention_backward<64, true>(args, tiles, dk, dv);
 }
 KERNEL(256, 1)
-attention_backward_dkv_128(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
+attention_backward_dkv_128(AttentionBackwardArgs args, const PackedTile* tiles, float* dk, float* dv) {
     attention_backward<128, true>(args, tiles, dk, dv);
 }
 KERNEL(256, 2)
-attention_backward_dq_64(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
+attention_backward_dq_64(AttentionBackwardArgs args, const PackedTile* tiles, float* dq) {
     attention_backward<64, false>(args, tiles, dq, nullptr);
 }
 KERNEL(256, 1)
-attention_backward_dq_128(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
+attention_backward_dq_128(AttentionBackwardArgs args, const PackedTile* tiles, float* dq) {
     attention_backward<128, false>(args, tiles, dq, nullptr);
 }
 KERNEL(256, 1)
-attention_backward_dkv_256(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
+attention_backward_dkv_256(AttentionBackwardArgs args, const PackedTile* tiles, float* dk, float* dv) {
     attention_backward<256, true>(args, tiles, dk, dv);
 }
 KERNEL(256, 1)
-attention_backward_dq_256(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
+attention_backward_dq_256(AttentionBackwardArgs args, const PackedTile* tiles, float* dq) {
     attention_backward<256, false>(args, tiles, dq, nullptr);
 }

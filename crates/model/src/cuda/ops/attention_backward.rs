@@ -2,11 +2,11 @@
 
 use tina_model_files::Result;
 
-use super::kv_cache::AttentionShape;
-use crate::cuda::driver::{Gpu, Launch, Work};
-
-/// The number of rows that one thread block handles.
-pub(crate) const BACKWARD_TILE_ROWS: usize = 128;
+use super::{
+    kv_cache::AttentionShape,
+    packed_attention::{MAX_PACKED_HEAD_DIM, PACKED_TILE_ROWS},
+};
+use crate::cuda::driver::{Gpu, Launch, Target, Work};
 
 kernel_structs! {
     AttentionBackwardArgs in "attention_backward.cu" {
@@ -39,7 +39,7 @@ impl AttentionBackwardPreprocess {
 
 impl AttentionBackwardArgs {
     /// Both kernels recompute the scores and their gradient, and each output takes one more matmul.
-    fn launch(&self, shape: AttentionShape, tiles: usize, outputs: usize) -> Launch {
+    fn launch(&self, gpu: &Gpu, shape: AttentionShape, tiles: usize, outputs: usize) -> Launch {
         let heads = self.heads as usize;
         let work = Work {
             bytes: 4
@@ -48,20 +48,25 @@ impl AttentionBackwardArgs {
                 * shape.head_dim,
             flops: 2 * (2 + outputs) * shape.attended * heads * shape.head_dim,
         };
-        Launch::new([heads, tiles, shape.head_dim.div_ceil(128)], 256, work)
+        let launch = Launch::new([heads, tiles, shape.head_dim.div_ceil(128)], 256, work);
+        if gpu.target() == Target::Portable || shape.head_dim > MAX_PACKED_HEAD_DIM {
+            return launch;
+        }
+        // This is `BackwardMemory`: two operands with their resident rows and two stages of 64 rows.
+        launch.with_shared_bytes(4 * (PACKED_TILE_ROWS + 2 * 64) * shape.head_dim + 2 * 64 * 16)
     }
 }
 
 impl AttentionBackwardDkv {
     pub(crate) fn launch(&self, gpu: &Gpu, shape: AttentionShape, tiles: usize) -> Result<()> {
         let kernel = format!("attention_backward_dkv_{}", shape.head_dim);
-        gpu.launch(&kernel, self, self.args.launch(shape, tiles, 2))
+        gpu.launch(&kernel, self, self.args.launch(gpu, shape, tiles, 2))
     }
 }
 
 impl AttentionBackwardDq {
     pub(crate) fn launch(&self, gpu: &Gpu, shape: AttentionShape, tiles: usize) -> Result<()> {
         let kernel = format!("attention_backward_dq_{}", shape.head_dim);
-        gpu.launch(&kernel, self, self.args.launch(shape, tiles, 1))
+        gpu.launch(&kernel, self, self.args.launch(gpu, shape, tiles, 1))
     }
 }

@@ -1,4 +1,5 @@
 #include "attention.cuh"
+#include "hopper.cuh"
 #include "linear_input.cuh"
 
 // The sigmoid gate on the attention output (Qwen3.5). In the QKV projection's output, a head's gate follows its query.
@@ -21,32 +22,63 @@ struct OutputGate {
     }
 };
 
-// Merges the splits of `decode_attention` with an online softmax, applies the output gate, and writes the input of
-// o_proj. Padding rows get zeros.
-KERNEL(256, 2)
-merge_attention_splits(SplitPartials partials, const int2* positions, OutputGate gate, LinearInput out) {
-    const int head_dim = gate.head_dim;
-    write_linear_input(out, [&](int row, int column, float (&x)[8]) {
-        const int splits = (positions[row].x + SPLIT_KEYS) / SPLIT_KEYS;
-        const size_t index = ((size_t)row * (out.in_features / head_dim) + column / head_dim) * partials.splits;
-        const float* outputs = partials.out + index * head_dim + column % head_dim;
-        OnlineSoftmax softmax;
+// Merges the splits of `decode_attention` for eight elements with an online softmax, and applies the output gate.
+// Padding rows get zeros.
+template <int IN_FLIGHT>
+__device__ inline void merge_splits(float (&x)[8], const SplitPartials& partials, const OutputGate& gate, int position,
+                                    int row, int column, int in_features) {
+    const int head_dim = gate.head_dim, splits = (position + SPLIT_KEYS) / SPLIT_KEYS;
+    const size_t index = ((size_t)row * (in_features / head_dim) + column / head_dim) * partials.splits;
+    const float* outputs = partials.out + index * head_dim + column % head_dim;
+    OnlineSoftmax softmax;
 #pragma unroll
-        for (int i = 0; i < 8; i++) x[i] = 0.0f;
-#pragma unroll 4
-        for (int s = max(0, positions[row].x + 1 - partials.window) / SPLIT_KEYS; s < splits; s++) {
-            const float4 left = *(const float4*)(outputs + (size_t)s * head_dim);
-            const float4 right = *(const float4*)(outputs + (size_t)s * head_dim + 4);
-            const float values[8] = {left.x, left.y, left.z, left.w, right.x, right.y, right.z, right.w};
-            const float2 factors = softmax.add(partials.softmax[index + s]);
+    for (int i = 0; i < 8; i++) x[i] = 0.0f;
+    for (int first = max(0, position + 1 - partials.window) / SPLIT_KEYS; first < splits; first += IN_FLIGHT) {
+        float4 left[IN_FLIGHT], right[IN_FLIGHT];
+        float2 split_softmax[IN_FLIGHT];
+#pragma unroll
+        for (int j = 0; j < IN_FLIGHT; j++) {
+            const int split = min(first + j, splits - 1);
+            left[j] = *(const float4*)(outputs + (size_t)split * head_dim);
+            right[j] = *(const float4*)(outputs + (size_t)split * head_dim + 4);
+            split_softmax[j] = partials.softmax[index + split];
+        }
+#pragma unroll
+        for (int j = 0; j < IN_FLIGHT; j++) {
+            if (first + j >= splits) continue;
+            const float4 a = left[j], b = right[j];
+            const float values[8] = {a.x, a.y, a.z, a.w, b.x, b.y, b.z, b.w};
+            const float2 factors = softmax.add(split_softmax[j]);
 #pragma unroll
             for (int i = 0; i < 8; i++) x[i] = rescale_and_add(x[i], factors.x, values[i], factors.y);
         }
-        const float inverse_sum = splits > 0 ? 1.0f / softmax.sum : 0.0f;
+    }
+    const float inverse_sum = splits > 0 ? 1.0f / softmax.sum : 0.0f;
 #pragma unroll
-        for (int i = 0; i < 8; i++) x[i] *= inverse_sum;
-        if (splits > 0) gate.apply(row, column, x);
+    for (int i = 0; i < 8; i++) x[i] *= inverse_sum;
+    if (splits > 0) gate.apply(row, column, x);
+}
+
+// Writes the input of o_proj, with its LoRA columns.
+KERNEL(256, 2)
+merge_attention_splits(SplitPartials partials, const int2* positions, OutputGate gate, LinearInput out) {
+    write_linear_input(out, [&](int row, int column, float (&x)[8]) {
+        merge_splits<4>(x, partials, gate, positions[row].x, row, column, out.in_features);
     });
+}
+
+// Without LoRA columns the rows are independent, so many more blocks can share the work.
+//
+// Grid: (in_features / 512, rows), 64 threads.
+KERNEL(64, 8)
+merge_attention_rows(SplitPartials partials, const int2* positions, OutputGate gate, bf16* x, int in_features) {
+    let_next_kernel_start();
+    const int row = blockIdx.y, column = 8 * (blockIdx.x * 64 + threadIdx.x), position = positions[row].x;
+    wait_for_previous_kernel();
+    if (column >= in_features) return;
+    float values[8];
+    merge_splits<8>(values, partials, gate, position, row, column, in_features);
+    *(uint4*)(x + (size_t)row * in_features + column) = pack_bf16(values);
 }
 
 // Turns the output of `flash_attention` into the input of o_proj: it applies the output gate, zeroes padding rows, and

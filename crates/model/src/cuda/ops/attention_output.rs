@@ -18,6 +18,9 @@ kernels! {
     MergeAttentionSplits for ["merge_attention_splits"] {
         partials: SplitPartials, positions: u64, gate: OutputGate, out: LinearInput,
     }
+    MergeAttentionRows for ["merge_attention_rows"] {
+        partials: SplitPartials, positions: u64, gate: OutputGate, x: u64, in_features: i32,
+    }
     AttentionEpilogue for ["attention_epilogue"] { positions: u64, src: u64, gate: OutputGate, out: LinearInput }
     AttentionGateBackward for ["attention_gate_backward"] {
         gate: OutputGate, x: u64, dx: u64, stride: i32, dst: u64, in_features: i32,
@@ -39,6 +42,16 @@ impl MergeAttentionSplits {
     pub(crate) fn launch(&self, gpu: &Gpu, shape: AttentionShape) -> Result<()> {
         let splits = shape.attended.div_ceil(shape.rows * SPLIT_KEYS);
         gpu.launch("merge_attention_splits", self, self.out.launch(4 * splits))
+    }
+}
+
+impl MergeAttentionRows {
+    pub(crate) fn launch(&self, gpu: &Gpu, shape: AttentionShape) -> Result<()> {
+        let columns = self.in_features as usize;
+        let splits = shape.attended.div_ceil(SPLIT_KEYS);
+        let work = Work::bytes(columns * (4 * splits + 2 * shape.rows));
+        let launch = Launch::new([columns.div_ceil(512), shape.rows, 1], 64, work);
+        gpu.launch("merge_attention_rows", self, launch.starting_early())
     }
 }
 

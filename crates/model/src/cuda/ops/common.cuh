@@ -107,3 +107,17 @@ __device__ inline void cp_async(void* dst, const void* src) {
                  "n"(BYTES)
                  : "memory");
 }
+
+// Starts a copy of 16 bytes that bypasses the L1 cache. With `bytes` = 0 it reads nothing, and writes zeros.
+__device__ inline void cp_async_streaming(void* dst, const void* src, int bytes = 16) {
+    asm volatile("cp.async.cg.shared.global [%0], [%1], 16, %2;" ::"r"((u32)__cvta_generic_to_shared(dst)), "l"(src),
+                 "r"(bytes)
+                 : "memory");
+}
+__device__ inline void cp_async_commit() { asm volatile("cp.async.commit_group;" ::: "memory"); }
+__device__ inline void cp_async_wait_all() { asm volatile("cp.async.wait_all;" ::: "memory"); }
+// Waits until at most PENDING of this thread's committed groups are in flight.
+template <int PENDING>
+__device__ inline void cp_async_wait() {
+    asm volatile("cp.async.wait_group %0;" ::"n"(PENDING) : "memory");
+}

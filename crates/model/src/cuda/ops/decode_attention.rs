@@ -22,6 +22,11 @@ kernels! {
     }
 }
 
+/// The size of `DecodeMemory`: a chunk of a split's keys, 16 queries, and four softmax states for each.
+fn shared_bytes(head_dim: usize) -> usize {
+    2 * (SPLIT_KEYS * head_dim.min(128) + 16 * head_dim) + 4 * 16 * size_of::<[f32; 2]>()
+}
+
 impl DecodeAttention {
     pub(crate) fn launch(&self, gpu: &Gpu, shape: AttentionShape) -> Result<()> {
         let kv_heads = self.cache.kv_heads as usize;
@@ -31,6 +36,7 @@ impl DecodeAttention {
         };
         let grid = [shape.rows, kv_heads, self.partials.splits as usize];
         let kernel = format!("decode_attention_{}", shape.head_dim);
-        gpu.launch(&kernel, self, Launch::new(grid, 128, work))
+        let launch = Launch::new(grid, 128, work).with_shared_bytes(shared_bytes(shape.head_dim));
+        gpu.launch(&kernel, self, launch.starting_early())
     }
 }

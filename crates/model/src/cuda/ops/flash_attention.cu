@@ -38,8 +38,7 @@ __device__ inline void copy_pages(bf16* stage, const PagedSequence& sequence, in
         const int id = sequence.page_table[min(start + page * PAGE_SIZE, sequence.last_position) / PAGE_SIZE];
         const int offset = KEYS ? in_page / VECTORS_PER_KEY * HEAD_DIM + in_page % VECTORS_PER_KEY * 8 : in_page * 8;
         const bf16* const src = page_keys(sequence.cache, id, blockIdx.x, HEAD_DIM) + first + offset;
-        // This XOR swizzle of the odd keys avoids bank conflicts.
-        const int dst = KEYS ? vector ^ vector / VECTORS_PER_KEY % 2 * 4 : vector;
+        const int dst = KEYS ? swizzled_key_vector<HEAD_DIM>(vector) : vector;
         asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" ::"r"((u32)__cvta_generic_to_shared(stage + 8 * dst)),
                      "l"(src)
                      : "memory");
@@ -101,26 +100,6 @@ __device__ inline void find_queries(u32 (&q_offsets)[2], int (&position)[2], con
         position[r] = query.token < tile.y ? last - (tile.y - 1 - query.token) : -1;
         const size_t row = tile.x + min(query.token, tile.y - 1);
         q_offsets[r] = (row * cache.heads + query.head) * HEAD_DIM + threadIdx.x % 4 * 8;
-    }
-}
-
-// Accumulates Q K^T for 64 keys and one chunk of the head, in the order of `qk_page`. Queries are loaded again for
-// every tile of keys, because they don't fit in registers next to the output.
-template <int HEAD_DIM>
-__device__ inline void qk_tile(float (&scores)[PAGES_PER_TILE][2][4], const bf16* queries, const u32 (&q_offsets)[2],
-                               int chunk, const bf16* keys) {
-    const int quad = threadIdx.x % 32 / 4, quad_lane = threadIdx.x % 4;
-#pragma unroll
-    for (int i = 0; i < HEAD_CHUNK<HEAD_DIM> / 32; i++) {
-        const int column = chunk * HEAD_CHUNK<HEAD_DIM> + 32 * i;
-        const uint4 upper = *(const uint4*)(queries + q_offsets[0] + column),
-                    lower = *(const uint4*)(queries + q_offsets[1] + column);
-#pragma unroll
-        for (int j = 0; j < 2 * PAGES_PER_TILE; j++) {
-            const bf16* const key =
-                keys + (j / 2 * PAGE_SIZE + key_of_column(quad, j % 2)) * HEAD_CHUNK<HEAD_DIM> + 8 * quad_lane;
-            mma(scores[j / 2][j % 2], upper, lower, *(const uint4*)(key + 32 * (i ^ quad % 2)));
-        }
     }
 }
 

@@ -143,6 +143,7 @@ pub(crate) struct Matmuls {
     /// The algorithm that has run first with each weight matrix, keyed by its typical shape.
     first_algorithms: HashMap<MatmulShape, Algorithm>,
     one_order: bool,
+    warns_of_other_bits: bool,
     has_logged_failure: bool,
     /// The buffer into which a quantized matrix is dequantized to bf16.
     pub(crate) dequantized: Option<Buffer<bf16>>,
@@ -182,9 +183,18 @@ impl Matmuls {
             candidates: HashMap::new(),
             first_algorithms: HashMap::new(),
             one_order: ONE_ORDER.contains(&gpu.capability()?),
+            warns_of_other_bits: !gpu.uses_sliced_matmul(),
             has_logged_failure: false,
             dequantized: None,
             workspace: None,
+        })
+    }
+
+    /// Creates a handle for a caller that tests batch invariance itself.
+    pub(crate) fn without_warnings(gpu: &Gpu) -> Result<Self> {
+        Ok(Self {
+            warns_of_other_bits: false,
+            ..Self::new(gpu)?
         })
     }
 
@@ -340,8 +350,8 @@ impl Matmuls {
         Ok(found)
     }
 
-    /// Returns whether the matmul has run, and then caches its plan. An algorithm without split-K
-    /// that fails to launch has written nothing, so the next one can take the same operands.
+    /// Returns whether the matmul has run, and then caches its plan. An algorithm that fails to
+    /// launch has written no output, so the next one can take the same operands.
     fn try_algorithm(
         &mut self,
         gpu: &Gpu,
@@ -387,7 +397,7 @@ impl Matmuls {
 
     /// Warns once if a weight matrix has needed different algorithms for different row counts.
     fn check_batch_invariance(&mut self, gpu: &Gpu, shape: MatmulShape, algorithm: Algorithm) {
-        if !self.needs_one_algorithm(shape) {
+        if !self.warns_of_other_bits || !self.needs_one_algorithm(shape) {
             return;
         }
         let first = self.first_algorithms.entry(shape.with_rows(TYPICAL_ROWS));

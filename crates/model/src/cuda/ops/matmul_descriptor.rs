@@ -113,8 +113,10 @@ impl MatmulDescriptor {
         Ok(described)
     }
 
-    /// Returns the algorithms without split-K that need at most `workspace` bytes, the best first.
-    /// There may be none.
+    /// Returns the algorithms that need at most `workspace` bytes, the best first. There may be none.
+    ///
+    /// Gradients needn't be batch-invariant, and LoRA's are too thin to fill a GPU, so the backward pass
+    /// may use split-K. Its parts are added in f32 by a second kernel, whose order is fixed.
     pub(crate) fn find_algorithms(
         &self,
         handle: &Handle,
@@ -126,10 +128,15 @@ impl MatmulDescriptor {
             CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_D_BYTES, CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK,
         };
         let workspace = workspace as u64;
+        let reductions = if self.shape.transposed[0] {
+            sys::cublasLtReductionScheme_t::CUBLASLT_REDUCTION_SCHEME_COMPUTE_TYPE as u64
+        } else {
+            0
+        };
         // Submatrices start at multiples of 8 columns, so only 16-byte alignment is guaranteed.
         let preferences = [
             (CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, workspace, 8),
-            (CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, 0, 4),
+            (CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, reductions, 4),
             (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_A_BYTES, 16, 4),
             (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_B_BYTES, 16, 4),
             (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_C_BYTES, 16, 4),

@@ -18,16 +18,19 @@ pub(crate) mod embedding;
 pub(crate) mod flash_attention;
 pub(crate) mod kv_cache;
 pub(crate) mod linear_input;
+pub(crate) mod linear_output;
 pub(crate) mod logprobs;
 pub(crate) mod lora_backward;
 pub(crate) mod matmul;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod matmul_descriptor;
+pub(crate) mod packed_attention;
 pub(crate) mod quantized_matmul;
 pub(crate) mod rms_norm;
 pub(crate) mod rope;
 pub(crate) mod sampling;
 pub(crate) mod short_conv;
+pub(crate) mod sliced_matmul;
 pub(crate) mod top_k;
 
 use half::bf16;

@@ -1,3 +1,4 @@
+#include "hopper.cuh"
 #include "rope.cuh"
 
 // Applies RoPE and writes the KV cache, for prefill and for passes with draft tokens. Otherwise `decode_attention` does
@@ -6,6 +7,8 @@
 // Grid: (rows * (heads + 2 * kv_heads) / 4), 128 threads, with one warp per head.
 template <int HEAD_DIM>
 __device__ inline void rope_and_cache(const float* qkv, const RopeArgs& rope, bf16* q, const KvCache& cache) {
+    let_next_kernel_start();
+    wait_for_previous_kernel();
     const int heads = cache.heads + 2 * cache.kv_heads, index = blockIdx.x * 4 + threadIdx.x / 32;
     const int row = index / heads, head = index % heads;
     if (row >= rope.rows) return;

@@ -65,7 +65,8 @@ __device__ inline void apply_rope(float (&x)[N], const float2* cos_sin, int rota
     }
 }
 
-// One warp processes one head of a row. It writes a query to `q` [head_dim], and a key or value to the KV cache.
+// One warp processes one head of a row. It writes a query to `q` [head_dim], and a key or value to the KV cache
+// if there is one.
 template <int HEAD_DIM>
 __device__ inline void rope_head(const float* qkv, const RopeArgs& rope, const KvCache& cache, int row, int2 position,
                                  int head, bf16* q) {
@@ -101,6 +102,7 @@ __device__ inline void rope_head(const float* qkv, const RopeArgs& rope, const K
 #pragma unroll
         for (int i = 0; i < N; i++)
             rope.kv[((size_t)row * 2 * cache.kv_heads + key_head) * HEAD_DIM + lane + 32 * i] = to_bf16(x[i]);
+    if (!cache.pages) return;
     const int page = cache.page_tables[(size_t)position.y * cache.max_pages + position.x / PAGE_SIZE],
               slot = position.x % PAGE_SIZE;
     bf16* keys = page_keys(cache, page, value_head < 0 ? key_head : value_head, HEAD_DIM);

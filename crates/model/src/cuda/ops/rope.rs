@@ -31,7 +31,11 @@ impl RopeAndCache {
             128,
             Work::bytes(6 * heads * head_dim),
         );
-        gpu.launch(&format!("rope_and_cache_{head_dim}"), self, launch)
+        gpu.launch(
+            &format!("rope_and_cache_{head_dim}"),
+            self,
+            launch.starting_early(),
+        )
     }
 }
 

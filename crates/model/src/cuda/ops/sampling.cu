@@ -43,3 +43,12 @@ apply_token_bitmask(float* logits, const u32* allowed, int vocab_size, int words
     const u32* row = allowed + (u64)blockIdx.y * words;
     if (id < vocab_size && !(row[id / 32] >> id % 32 & 1)) logits[(u64)blockIdx.y * vocab_size + id] = -1e20f;
 }
+
+// Passes sampled tokens on without the host. Each of `tokens` is a row of `sampled`, and is replaced by that row's token.
+//
+// Grid: (rows / 128), 128 threads.
+KERNEL(128, 8)
+gather_tokens(const SampledToken* sampled, int* tokens, int rows) {
+    const int row = blockIdx.x * 128 + threadIdx.x;
+    if (row < rows) tokens[row] = sampled[tokens[row]].token;
+}

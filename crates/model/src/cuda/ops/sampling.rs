@@ -7,6 +7,7 @@ use crate::cuda::driver::{Gpu, Launch, Work};
 kernels! {
     "sampling.cu";
     SampleTokens for ["sample_tokens"] { all_params: u64, sampled: u64, vocab_size: i32 }
+    GatherTokens for ["gather_tokens"] { sampled: u64, tokens: u64, rows: i32 }
     ApplyTokenBitmask for ["apply_token_bitmask"] { logits: u64, allowed: u64, vocab_size: i32, words: i32 }
 }
 
@@ -23,6 +24,14 @@ impl SampleTokens {
             self,
             block_per_row(rows, self.vocab_size, 4),
         )
+    }
+}
+
+impl GatherTokens {
+    pub(crate) fn launch(&self, gpu: &Gpu) -> Result<()> {
+        let rows = self.rows as usize;
+        let launch = Launch::new([rows.div_ceil(128), 1, 1], 128, Work::bytes(12 * rows));
+        gpu.launch("gather_tokens", self, launch)
     }
 }
 

@@ -1,7 +1,7 @@
-//! The forward pass, which sampling and training share.
+//! The layers of training, and of sampling unless it uses `sliced`.
 //!
-//! A decode step takes nine kernel launches per layer. The residual stream h stays in f32. The
-//! kernel before each matmul writes the matmul's input, with the LoRA columns `x Aᵀ` after x.
+//! The residual stream h stays in f32. The kernel before each matmul writes the matmul's input, with
+//! the LoRA columns `x Aᵀ` after x.
 
 use tina_model_files::{Result, config::ModelConfig};
 
@@ -9,7 +9,7 @@ use super::{dropout::CudaDropout, mixers::CudaMixer, workspace::Step};
 use crate::{
     cuda::{
         CudaAdapter, CudaLayer, CudaLinear,
-        driver::{Buffer, Gpu},
+        driver::{Buffer, Gpu, address},
         ops::{
             activation::ActAndMul,
             bf16_at,
@@ -57,6 +57,8 @@ pub(crate) struct CudaPass<'a> {
     pub(crate) step: Step,
     pub(crate) attended: Attended,
     pub(crate) dropout: Option<&'a CudaDropout>,
+    /// See [`Gpu::uses_sliced_matmul`].
+    pub(crate) is_sliced: bool,
     pub(crate) matmuls: &'a mut Matmuls,
     /// The maximum number of rows for which a quantized matmul dequantizes its weights in
     /// registers.
@@ -110,18 +112,23 @@ impl CudaPass<'_> {
             x: at.attn_output,
             ..self.linear_input(layer, OUT)
         };
-        match &layer.mixer {
-            CudaMixer::Attention(attention) => self.attention(attention, layer, attn_output)?,
-            CudaMixer::Recurrent(recurrent) => {
-                self.recurrent(recurrent, layer.linears[QKV].out_features, attn_output)?;
-            }
-        }
+        self.mix_tokens(layer, attn_output)?;
         self.add_to_residual(layer, OUT, [at.attn_output, at.h, at.post_attn_residual])?;
 
         let normed = self.linear_input(layer, GATE_UP);
         self.norm((at.post_attn_residual, 0), &layer.post_norm, normed)?;
         self.linear(layer, GATE_UP, [at.x, 0, at.gate_up], OutputMode::Bf16)?;
         self.activate(layer)
+    }
+
+    /// Runs attention or the recurrent layer on the output of the QKV projection.
+    pub(crate) fn mix_tokens(&self, layer: &CudaLayer, out: LinearInput) -> Result<()> {
+        match &layer.mixer {
+            CudaMixer::Attention(attention) => self.attention(attention, layer, out),
+            CudaMixer::Recurrent(recurrent) => {
+                self.recurrent(recurrent, layer.linears[QKV].out_features, out)
+            }
+        }
     }
 
     /// Computes act(gate) * up (SwiGLU or GeGLU), which is the input of `down_proj`.
@@ -162,6 +169,15 @@ impl CudaPass<'_> {
             return self.linear(layer, which, [x, residual, next], OutputMode::AccumulateF32);
         };
         self.linear(layer, which, [x, 0, result], OutputMode::F32)?;
+        self.add_normed(norm, [result, residual, next])
+    }
+
+    /// Adds the normalized `result` of a projection to the residual stream (Gemma).
+    pub(crate) fn add_normed(
+        &self,
+        norm: &Buffer<f32>,
+        [result, residual, next]: [u64; 3],
+    ) -> Result<()> {
         RmsNormResidual {
             x: result,
             weight: norm.at(0),
@@ -189,8 +205,13 @@ impl CudaPass<'_> {
     /// Returns the address and row count of the stacked LoRA A matrices of a fused linear layer.
     /// Without an adapter both are 0.
     pub(crate) fn lora_a(&self, layer: &CudaLayer, which: usize) -> (u64, usize) {
-        self.adapter
-            .map_or((0, 0), |a| a.lora_a(layer.index, which))
+        match self.adapter {
+            Some(adapter) => (
+                address(&layer.linears[which].lora_a),
+                adapter.lora_cols(layer.index, which),
+            ),
+            None => (0, 0),
+        }
     }
 
     /// Returns the input buffer of one of a layer's matmuls.

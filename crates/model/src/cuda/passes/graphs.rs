@@ -13,7 +13,7 @@ use crate::cuda::{
 use tina_model_files::Result;
 
 /// The cache is cleared when it reaches this many graphs.
-const MAX_GRAPHS: usize = 64;
+const MAX_GRAPHS: usize = 256;
 
 /// A graph is identified by the step's arguments, the KV cache's address, and whether an adapter is
 /// used.

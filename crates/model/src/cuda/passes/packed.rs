@@ -2,7 +2,7 @@
 
 use crate::cuda::{
     driver::{Buffer, Gpu},
-    ops::attention_backward::BACKWARD_TILE_ROWS,
+    ops::packed_attention::PACKED_TILE_ROWS,
     passes::forward::Attended,
     passes::workspace::{Addresses, Step, prefill_tiles},
 };
@@ -146,7 +146,7 @@ fn tiles(segments: &[Segment], heads: Heads) -> Vec<i32> {
     prefill_tiles(sequences, heads)
 }
 
-/// Builds two lists of tiles for the attention backward kernels (`BackwardTile` in `attention_backward.cu`),
+/// Builds two lists of tiles for the attention backward kernels (`PackedTile` in `packed_tile.cuh`),
 /// one for keys and one for queries. The slowest tiles come first.
 fn backward_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
     let [mut keys, mut queries] = [const { Vec::new() }; 2];
@@ -157,8 +157,8 @@ fn backward_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
         let completions = segments[i + 1..].iter().take_while(|s| s.prompt() == own);
         let seen = completions.last().map_or(end, |last| last.start + last.len);
         let (prompt, len) = segment.prompt().unwrap_or_default();
-        for first in (start..end).step_by(BACKWARD_TILE_ROWS) {
-            let count = BACKWARD_TILE_ROWS.min(end - first);
+        for first in (start..end).step_by(PACKED_TILE_ROWS) {
+            let count = PACKED_TILE_ROWS.min(end - first);
             keys.push([first, count, first, 0, seen - first, 0]);
             queries.push([first, count, prompt, start, len, first + count - start]);
         }
@@ -213,6 +213,7 @@ impl TrainingPlan {
                 tiles: tile_count,
                 max_pages: table,
                 page_copies,
+                query_tiles: backward_tiles[1].len(),
                 sequences: config.recurrent.as_ref().map_or(0, |_| segments.len()),
                 prompt_states: states.place(),
                 at: Addresses {
@@ -222,6 +223,7 @@ impl TrainingPlan {
                     tokens,
                     tables,
                     page_copies: copy_list,
+                    query_tiles: queries,
                     ..Addresses::default()
                 },
                 ..Step::default()

@@ -13,8 +13,9 @@ use super::{
 use crate::{
     adapter::Adapter,
     cuda::{
-        CudaAdapter, CudaModel, CudaPages, Gpu, GpuState, RowRequest, Weights,
-        ops::matmul::OutputMode,
+        Buffer, CudaAdapter, CudaLinear, CudaModel, CudaPages, Gpu, GpuState, RowRequest, Weights,
+        ops::{matmul::OutputMode, sampling::GatherTokens},
+        weights::AdapterLayout,
     },
     kernels::attention::Span,
     lock,
@@ -22,6 +23,8 @@ use crate::{
 
 pub(crate) struct PassRows<'a> {
     pub(crate) tokens: &'a [u32],
+    /// The results of an earlier pass. If they are given, `tokens` are the rows whose tokens to take.
+    pub(crate) earlier: Option<&'a Buffer<i32>>,
     /// The indices of the rows for which logits are computed.
     pub(crate) wanted: &'a [usize],
     /// For each of the last `requests.len()` rows in `wanted`, whether to sample a token or compute
@@ -55,6 +58,14 @@ impl CudaModel {
         let lora_cols = adapter.as_ref().map_or(0, |adapter| adapter.widest());
         state.matmuls.clear_plans_if_full();
         let step = state.work.step(self, pages, spans, rows, lora_cols)?;
+        if let Some(earlier) = rows.earlier {
+            GatherTokens {
+                sampled: earlier.at(0),
+                tokens: step.at.tokens,
+                rows: rows.tokens.len() as i32,
+            }
+            .launch(gpu)?;
+        }
         let mut pass = CudaPass {
             gpu,
             config: &self.config,
@@ -63,6 +74,7 @@ impl CudaModel {
             step,
             attended: Attended::in_spans(spans, step.rows - step.decoding),
             dropout: None,
+            is_sliced: self.is_sliced,
             matmuls: &mut state.matmuls,
             // Using one kernel for any number of rows keeps sampling batch-invariant.
             max_fused_dequant_rows: usize::MAX,
@@ -88,10 +100,15 @@ impl GpuState {
     pub(crate) fn load_adapter(&mut self, gpu: &Gpu, adapter: &Arc<CudaAdapter>) -> Result<()> {
         if self.adapter.as_ptr() != Arc::as_ptr(adapter) {
             self.adapter = Weak::new();
-            self.graphs.clear();
+            if self.adapter_layout != adapter.layout {
+                self.graphs.clear();
+                // A failure below leaves some buffers at new addresses.
+                self.adapter_layout = AdapterLayout::default();
+            }
             adapter.load_adapter(gpu, &mut self.weights.layers)?;
             let layers = &self.weights.layers;
             self.matmuls.reserve(gpu, layers, adapter.widest())?;
+            self.adapter_layout.clone_from(&adapter.layout);
             self.adapter = Arc::downgrade(adapter);
         }
         Ok(())
@@ -103,12 +120,22 @@ impl CudaPass<'_> {
     fn run(&mut self, weights: &Weights) -> Result<()> {
         let (Step { wanted, at, .. }, output) = (self.step, weights.output());
         self.embed(&weights.embedding)?;
-        for layer in &weights.layers {
-            self.layer(layer)?;
+        let mut linears = weights.layers.iter().flat_map(|layer| &layer.linears);
+        if self.is_sliced && linears.all(CudaLinear::is_bf16) {
+            self.sliced_layers(weights)?;
+        } else {
+            for layer in &weights.layers {
+                self.layer(layer)?;
+            }
         }
+
         let rows = self.matmul_input(wanted, weights.embedding.in_features, (0, 0));
         self.norm((at.h, at.wanted), &weights.norm, rows)?;
-        self.matmul(output, wanted, 0, [at.x, 0, at.logits], OutputMode::F32)?;
+        if self.is_sliced && output.is_bf16() {
+            self.sliced_logits(output)?;
+        } else {
+            self.matmul(output, wanted, 0, [at.x, 0, at.logits], OutputMode::F32)?;
+        }
         token_sampling::launch(
             self.gpu,
             wanted,

@@ -3,9 +3,11 @@
 use half::bf16;
 
 use crate::cuda::{
-    ops::{decode_attention::SPLIT_KEYS, linear_input::BLOCK_COLUMNS},
-    passes::training::Widths,
+    ops::{
+        decode_attention::SPLIT_KEYS, linear_input::BLOCK_COLUMNS, linear_output::SQUARE_COLUMNS,
+    },
     passes::workspace::padded,
+    passes::{sliced::slice_floats, training::Widths},
 };
 use crate::decoder::PREFILL_ROWS;
 use tina_model_files::{config::ModelConfig, lora::LoraConfig};
@@ -29,7 +31,8 @@ pub fn gpu_sampling_bytes(
         widths.max_lora_cols(),
     );
     let norms = if config.post_norms { hidden } else { 0 };
-    let floats = hidden + widths.qkv + recurrent.convolved + recurrent.results + norms;
+    let slices = slice_floats(config, lora_cols) + hidden / SQUARE_COLUMNS;
+    let floats = hidden + widths.qkv + recurrent.convolved + recurrent.results + norms + slices;
     let lora_partials = widest.div_ceil(BLOCK_COLUMNS) * lora_cols;
     let row =
         F32 * (floats + lora_partials) + BF16 * (widest + lora_cols + q + 2 * widths.intermediate);

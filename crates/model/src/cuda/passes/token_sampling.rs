@@ -113,6 +113,13 @@ impl CudaModel {
         states: &PassStates,
         logits: &mut Vec<f32>,
     ) -> Result<PassResult> {
+        if let Some(sampled) = self.decode_ahead(cache, pass)? {
+            return Ok(PassResult {
+                prompts: Vec::new(),
+                slots: Some(sampled),
+            });
+        }
+
         let (pages, spans) = cache.gpu_pages(pass.prompts, pass.slots)?;
         let sampling_params = pass.sampling_params.as_deref().unwrap_or_default();
         let requests: Vec<RowRequest> = sampling_params
@@ -122,6 +129,7 @@ impl CudaModel {
             .collect();
         let rows = PassRows {
             tokens: &pass.tokens,
+            earlier: None,
             wanted: &pass.ends,
             requests: &requests,
             states: &states.addresses(),
@@ -224,9 +232,14 @@ fn read(sampled: &Buffer<i32>, first: usize, rows: usize) -> Result<Vec<Sampled>
     }
     let mut words = vec![0; 2 * rows];
     sampled.read(2 * first, &mut words)?;
+    Ok(decode_sampled(&words))
+}
+
+/// Decodes the structs `SampledToken` of `sampling.cu`.
+pub(crate) fn decode_sampled(words: &[i32]) -> Vec<Sampled> {
     let decode = |&[token, logprob]: &[i32; 2]| Sampled {
         token: token as u32,
         logprob: f32::from_bits(logprob as u32),
     };
-    Ok(words.as_chunks().0.iter().map(decode).collect())
+    words.as_chunks().0.iter().map(decode).collect()
 }

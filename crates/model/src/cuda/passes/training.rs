@@ -19,7 +19,9 @@ use crate::cuda::{
     passes::top_k::ScoredTopK,
     passes::vocabulary::ScoredTargets,
     passes::workspace::{Addresses, Step},
-    weights::{DOWN, FUSED_MODULES, OUT, lora_columns, matmul_columns, mixer_columns},
+    weights::{
+        DOWN, FUSED_MODULES, OUT, ROW_ALIGNMENT, lora_columns, matmul_columns, mixer_columns,
+    },
 };
 use crate::{
     adapter::Adapter,
@@ -316,8 +318,11 @@ impl CudaModel {
         });
         let lora_weights = (0..config.layers).flat_map(|layer| {
             let matmuls = widths.lora_cols.iter().zip(FUSED_MODULES);
-            matmuls
-                .map(move |(lora_cols, modules)| lora_cols * matmul_columns(config, layer, modules))
+            matmuls.map(move |(lora_cols, modules)| {
+                let b = lora_cols.next_multiple_of(ROW_ALIGNMENT)
+                    * matmul_columns(config, layer, modules);
+                b + lora_cols * config.widths(layer, modules[0]).0
+            })
         });
         let columns = lora_weights.sum::<usize>();
         PassMemory {
@@ -394,6 +399,7 @@ impl CudaModel {
             step: saved.step(0),
             attended: saved.plan.attended,
             dropout: saved.dropout.as_ref(),
+            is_sliced: self.is_sliced,
             matmuls,
             max_fused_dequant_rows: crate::cuda::quantized::MAX_FUSED_DEQUANT_ROWS,
         }

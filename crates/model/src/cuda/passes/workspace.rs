@@ -4,14 +4,15 @@ use half::bf16;
 
 use crate::cuda::{
     CudaModel, CudaPages, PassRows,
-    driver::{Buffer, address, resize_buffer},
+    driver::{Buffer, Gpu, Pinned, address, resize_buffer},
     ops::{
         decode_attention::SPLIT_KEYS,
         flash_attention::QUERIES,
         linear_input::{BLOCK_COLUMNS, BLOCK_ROWS},
+        linear_output::SQUARE_COLUMNS,
     },
     passes::token_sampling::{self, PassOutput},
-    passes::training::Widths,
+    passes::{sliced::slice_floats, training::Widths},
 };
 use crate::{
     cuda::passes::mixers::recurrent::{RecurrentRows, encode_sequence},
@@ -26,6 +27,7 @@ pub(crate) struct Workspace {
     /// The inputs of a pass: positions, attention tiles, sampling parameters, token IDs, the rows
     /// that need logits, and page tables.
     inputs: Option<Buffer<i32>>,
+    staging: Option<Pinned>,
     /// The RoPE cosines and sines by position, `[tables, positions, rotary_dim / 2, 2]`. The key
     /// tables of all RoPE configurations come first, followed by the query tables if these differ.
     rope: Option<Buffer<f32>>,
@@ -52,6 +54,9 @@ pub(crate) struct Workspace {
     /// rows, lora_cols]`. `counters` counts the finished splits of each tile of rows.
     lora_partials: Option<Buffer<f32>>,
     counters: Option<Buffer<u32>>,
+    /// The output of `sliced_matmul`, and the partial sums of h² for the norm before it.
+    slices: Option<Buffer<f32>>,
+    squares: Option<Buffer<f32>>,
     /// The logits of the rows that need them, `[rows, vocab]`. `sampled` has the tokens and
     /// log-probs of those rows, `[rows, 2]`.
     logits: Option<Buffer<f32>>,
@@ -78,6 +83,8 @@ pub(crate) struct Step {
     pub(crate) wanted: usize,
     /// The number of KV pages that must be copied from a shared prompt.
     pub(crate) page_copies: usize,
+    /// The number of tiles for `packed_attention`, which is 0 when sampling.
+    pub(crate) query_tiles: usize,
     /// The number of sequences, if the model has recurrent layers.
     pub(crate) sequences: usize,
     /// The address and size of the prompts' recurrent states in a training pass.
@@ -115,13 +122,15 @@ pub(crate) struct Addresses {
     pub(crate) results: [u64; 2],
     pub(crate) lora_partials: u64,
     pub(crate) counters: u64,
+    pub(crate) slices: u64,
+    pub(crate) squares: u64,
     pub(crate) logits: u64,
     pub(crate) sampled: u64,
-    /// `kv`, `lse` and `page_copies` are GPU addresses that only training uses, and are 0 when
-    /// sampling. See `rope.cu`, `flash_attention.cu` and `copy.cu`.
+    /// Only training uses `kv`, `lse`, `page_copies` and `query_tiles`, which are 0 when sampling.
     pub(crate) kv: u64,
     pub(crate) lse: u64,
     pub(crate) page_copies: u64,
+    pub(crate) query_tiles: u64,
     /// The sequences for the recurrent kernels, encoded as in `recurrent.cuh`.
     pub(crate) sequences: u64,
     pub(crate) recurrent: RecurrentRows,
@@ -291,10 +300,7 @@ impl Workspace {
         let starts = [tiles, sequences, sampling_params, ids, which].map(&mut add);
         let tables_start = inputs.len();
         append_page_tables(spans, table, pages.layers, &mut inputs);
-        let inputs_at = resize_buffer(gpu, &mut self.inputs, inputs.len().next_power_of_two())?;
-        if let Some(buffer) = &mut self.inputs {
-            buffer.write(&inputs)?;
-        }
+        let inputs_at = self.upload(gpu, &inputs)?;
         let address_of = |start: usize| inputs_at + (start * size_of::<i32>()) as u64;
         let [tiles, sequences, requests, tokens, which] = starts.map(address_of);
         let tables = address_of(tables_start);
@@ -307,6 +313,7 @@ impl Workspace {
             max_pages: table,
             wanted: count,
             page_copies: 0,
+            query_tiles: 0,
             sequences: sequence_count,
             prompt_states: (0, 0),
             at: Addresses {
@@ -321,6 +328,20 @@ impl Workspace {
                 ..at
             },
         })
+    }
+
+    /// Starts copying the inputs to the GPU, and returns their address there.
+    fn upload(&mut self, gpu: &Gpu, inputs: &[i32]) -> Result<u64> {
+        let room = inputs.len().next_power_of_two();
+        let at = resize_buffer(gpu, &mut self.inputs, room)?;
+        let staging = match &mut self.staging {
+            Some(staging) if staging.len() >= room => staging,
+            other => other.insert(Pinned::new(gpu, room)?),
+        };
+        if let Some(buffer) = &self.inputs {
+            staging.upload(gpu, inputs, buffer)?;
+        }
+        Ok(at)
     }
 
     /// Returns the logits and sampled tokens of the last pass.
@@ -356,6 +377,11 @@ impl Workspace {
         }
         let h = resize_buffer(gpu, &mut self.h, rows * hidden)?;
         let x = resize_buffer(gpu, &mut self.x, rows.max(wanted) * (widest + lora_cols))?;
+        let slices = if model.is_sliced {
+            slice_floats(config, lora_cols)
+        } else {
+            0
+        };
         let results = if config.post_norms { hidden } else { 0 };
         Ok(Addresses {
             h,
@@ -380,6 +406,8 @@ impl Workspace {
                 k_splits * rows * lora_cols,
             )?,
             counters: address(&self.counters),
+            slices: resize_buffer(gpu, &mut self.slices, rows * slices)?,
+            squares: resize_buffer(gpu, &mut self.squares, rows * hidden / SQUARE_COLUMNS)?,
             logits: resize_buffer(gpu, &mut self.logits, wanted * config.vocab_size)?,
             sampled: resize_buffer(gpu, &mut self.sampled, 2 * wanted)?,
             ..Addresses::default()

@@ -12,7 +12,8 @@ use tina_model_files::{Dtype, ModelError, Result};
 use super::miniature::Miniature;
 use crate::{
     Adapter, AllowedTokens, Decoder, Device, Distribution, Dropout, ForwardOptions, Gpu, KvCache,
-    LoadOptions, PackedRows, SampleSpec, SamplingScratch, SavePolicy, SavedActivations, Target,
+    LoadOptions, PackedRows, SampleSpec, Sampled, SamplingScratch, SavePolicy, SavedActivations,
+    Target,
     cuda::driver::dispatch::PORTABLE,
     kernels::{attention::PAGE, scatter::mix},
     vectors::{largest, relative_error, signed_values},
@@ -51,7 +52,7 @@ impl CheckResult {
 
     /// Whether the check takes the GPU's own logits as given, so that only sampling can fail it.
     pub(super) fn is_about_sampling(&self) -> bool {
-        [SAMPLING, CONSTRAINED_SAMPLING].contains(&self.name)
+        [SAMPLING, CONSTRAINED_SAMPLING, QUEUED_DECODING].contains(&self.name)
     }
 }
 
@@ -85,17 +86,19 @@ impl Check {
 }
 
 const SAMPLING: &str = "sampling";
+const QUEUED_DECODING: &str = "queued decoding";
 const CONSTRAINED_SAMPLING: &str = "constrained sampling";
 
 pub(super) const PREFILL: Check = Check("prefill", LOGITS, Pair::prefill);
 
-pub(super) const INFERENCE: [Check; 6] = [
+pub(super) const INFERENCE: [Check; 7] = [
     PREFILL,
     Check(SAMPLING, F32, Pair::sampling),
     Check(CONSTRAINED_SAMPLING, F32, Pair::constrained_sampling),
     Check("decoding", LOGITS, Pair::decoding),
     Check("replayed decoding", LOGITS, Pair::replayed_decoding),
     Check("speculative decoding", LOGITS, Pair::speculative_decoding),
+    Check(QUEUED_DECODING, F32, Pair::queued_decoding),
 ];
 
 pub(super) const TRAINING: [Check; 5] = [
@@ -153,7 +156,11 @@ pub(super) fn run(
     let mut pair = Pair::new(miniature, &reference_options, options)?;
     let mut results = Vec::new();
     for &Check(name, tolerance, check) in checks {
-        let (error, launched) = gpu.trace(|| check(&mut pair));
+        let (error, launched) = match reference {
+            Reference::Cpu => gpu.trace(|| check(&mut pair)),
+            // A trace waits for each kernel, which would hide a race between kernels that overlap.
+            Reference::PortableKernels => (check(&mut pair), BTreeSet::new()),
+        };
         let result = CheckResult {
             name,
             error: error?,
@@ -247,6 +254,43 @@ impl Pair {
             }
             Ok([verified, side.decode(3)?].concat())
         })
+    }
+
+    /// A pass that was queued before its tokens were known must equal one that is given these tokens.
+    fn queued_decoding(&mut self) -> Result<f32> {
+        let side = &mut self.gpu;
+        if !side.cache.supports_prefix_caching() {
+            return Ok(0.0);
+        }
+        let sequences = PROMPT_OF_SLOT.len();
+        // A pass is only queued if the pages for it are there already.
+        side.cache.reserve(2 * sequences)?;
+        side.cache.expect_next_pass(vec![0.0; sequences]);
+        let first = side.greedy_tokens(&side.tokens(sequences, 21))?;
+        let tokens: Vec<u32> = first.iter().map(|sampled| sampled.token).collect();
+
+        if !side.cache.is_queued(0) {
+            return Err(missing("queued pass"));
+        }
+
+        let queued = side.greedy_tokens(&tokens)?;
+        for slot in 0..sequences {
+            side.cache.discard_last(slot, 1);
+        }
+        let repeated = side.greedy_tokens(&tokens)?;
+        if queued
+            .iter()
+            .zip(&repeated)
+            .any(|(a, b)| a.token != b.token)
+        {
+            return Ok(f32::INFINITY);
+        }
+        Ok(largest(
+            queued
+                .iter()
+                .zip(repeated)
+                .map(|(a, b)| a.logprob - b.logprob),
+        ))
     }
 
     fn sampling(&mut self) -> Result<f32> {
@@ -408,6 +452,15 @@ impl Side {
     /// because rounding decides between two that are almost equally likely.
     fn decode_greedily(&mut self, per_sequence: usize) -> Result<Vec<Vec<f32>>> {
         let tokens = self.tokens(PROMPT_OF_SLOT.len() * per_sequence, 20);
+        let sampled = self.greedy_tokens(&tokens)?;
+        Ok(vec![
+            sampled.iter().map(|sampled| sampled.logprob).collect(),
+        ])
+    }
+
+    /// Gives each sequence its share of `tokens`, and returns the likeliest token after each.
+    fn greedy_tokens(&mut self, tokens: &[u32]) -> Result<Vec<Sampled>> {
+        let per_sequence = tokens.len() / PROMPT_OF_SLOT.len();
         let step: Vec<(usize, &[u32])> = tokens.chunks(per_sequence).enumerate().collect();
         let greedy = SampleSpec {
             distribution: at_temperature(0.0),
@@ -428,7 +481,7 @@ impl Side {
         let sampled = next
             .into_iter()
             .map(|next| next.token(&greedy, &mut scratch));
-        Ok(vec![sampled.map(|sampled| sampled.logprob).collect()])
+        Ok(sampled.collect())
     }
 
     /// Samples on this device and on the CPU from the same logits. Returns the largest difference

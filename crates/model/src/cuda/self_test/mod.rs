@@ -5,9 +5,11 @@
 //!
 //! - `miniature`: a small random model that needs the same kernels as the real one
 //! - `checks`: the computations that are compared, and their tolerances
+//! - `invariance`: decides whether sampling can use cuBLASLt
 //! - `suspects`: narrows a failed check down to the kernels that can have caused it
 
 mod checks;
+mod invariance;
 mod miniature;
 mod suspects;
 
@@ -80,6 +82,14 @@ fn run_self_test(
     };
     CudaModel::check(config)?;
     let started = Instant::now();
+    let is_bf16 = !matches!(options.dtype, Dtype::Blocks(_));
+    if is_bf16
+        && !gpu.uses_sliced_matmul()
+        && !invariance::cublaslt_is_batch_invariant(gpu, config)?
+    {
+        info!("cuBLASLt isn't batch-invariant on this GPU, so sampling uses Tina's own matmul");
+        gpu.use_sliced_matmul();
+    }
     let checks = pass_checks(gpu, &suites(config, options, coverage)?, options)?;
     let seconds = started.elapsed().as_secs_f64();
     Ok(SelfTestReport { checks, seconds })

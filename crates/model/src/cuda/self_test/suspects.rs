@@ -33,11 +33,11 @@ enum Part {
 /// Returns the parts through which a kernel's error can first show.
 fn parts_of(kernel: &str) -> &'static [Part] {
     let is_any = |prefixes: &[&str]| prefixes.iter().any(|prefix| kernel.starts_with(prefix));
-    if is_any(&["sample_tokens", "apply_token_bitmask"]) {
+    if is_any(&["sample_tokens", "apply_token_bitmask", "gather_tokens"]) {
         &[Part::Sampling]
     } else if is_any(&["embedding", "add_gradients"]) || kernel == "token_logprobs" {
         &[Part::Trunk]
-    } else if is_any(&["dequantize", "quantized_matmul", MATMUL]) {
+    } else if is_any(&["dequantize", "quantized_matmul", "sliced_matmul", MATMUL]) {
         &[Part::Trunk, Part::Mlp, Part::Mixer]
     } else if is_any(&["select_top_k", "top_k_logprobs"]) {
         // Each of these is the only new kernel of its check, wherever the error seems to come from.
@@ -45,9 +45,14 @@ fn parts_of(kernel: &str) -> &'static [Part] {
     } else if is_any(&["rms_norm", "token_logprobs_backward"]) {
         // Some errors of these only show if a layer passes them on.
         &[Part::Trunk, Part::Mlp]
-    } else if is_any(&["silu_and_mul", "gelu_and_mul", "copy_columns"]) {
+    } else if is_any(&[
+        "silu_and_mul",
+        "gelu_and_mul",
+        "linear_output_silu",
+        "linear_output_gelu",
+    ]) {
         &[Part::Mlp]
-    } else if is_any(&["lora_dropout"]) {
+    } else if is_any(&["lora_dropout", "linear_output_residual", "copy_columns"]) {
         &[Part::Mlp, Part::Mixer]
     } else {
         &[Part::Mixer]

@@ -1,6 +1,6 @@
-//! Tests the engine on an emulated GPU that is short of memory.
+//! Tests the engine on an emulated GPU, which counts its launches or is short of memory.
 
-use tina_gpu_emulator::{fail_allocation, with_gpu_of};
+use tina_gpu_emulator::{fail_allocation, launched, with_gpu, with_gpu_of};
 
 use super::*;
 
@@ -95,5 +95,69 @@ fn slow_sampling_recovers_from_any_failed_allocation() -> Result<(), String> {
                 break;
             }
         }
+    })
+}
+
+fn launches_of(kernel: &str) -> usize {
+    let all = launched().unwrap();
+    all.iter().filter(|(name, _)| name == kernel).count()
+}
+
+/// The completions end at different times, at a stop token, so later passes use only some rows of the
+/// queued one. While a sample waits for a slot, nothing is queued.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn queued_passes_are_used_and_change_no_bit() -> Result<(), String> {
+    with_gpu(|| {
+        let decoder = decoder();
+        let indices = [0, 1, 2, 3];
+        let mut together = EngineFixture::new(&decoder, 4);
+        together.sample(1, &indices, params(40));
+        let found = together.completions();
+        let lengths: Vec<usize> = found.values().map(|(tokens, _)| tokens.len()).collect();
+        let longest = *lengths.iter().max().unwrap();
+        assert!(
+            longest > 17 && lengths.iter().any(|length| *length < longest),
+            "{lengths:?}"
+        );
+
+        // The prefill gives each its first token. Only the last pass may be in vain.
+        let passes = launches_of("embedding");
+        assert!(
+            (longest..=longest + 1).contains(&passes),
+            "{passes} for {longest}"
+        );
+        let queued = launches_of("gather_tokens");
+        assert!(queued + 3 >= passes, "{queued} of {passes}");
+
+        let mut in_turn = EngineFixture::new(&decoder, 1);
+        in_turn.sample(1, &indices, params(40));
+        in_turn.sample(2, &[0], params(1));
+        let mut expected = in_turn.completions();
+        expected.remove(&(2, 0));
+        assert_eq!(launches_of("gather_tokens"), queued);
+        assert_eq!(found, expected);
+    })
+}
+
+/// Another engine's passes overwrite the buffers that all passes of a model share.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_queued_pass_survives_the_passes_of_another_engine() -> Result<(), String> {
+    with_gpu(|| {
+        let decoder = decoder();
+        let start = |group| {
+            let mut fixture = EngineFixture::new(&decoder, 2);
+            fixture.load(0.05 * group as f64);
+            fixture.sample(group, &[0, 1], params(8));
+            fixture
+        };
+        let expected = [1, 2].map(|group| start(group).completions());
+
+        let mut both = [1, 2].map(start);
+        for _ in 0..8 {
+            both.iter_mut().for_each(EngineFixture::step);
+        }
+        assert_eq!(both.map(|mut fixture| fixture.completions()), expected);
     })
 }

@@ -9,12 +9,15 @@ use crate::{
         CudaLayer,
         driver::address,
         ops::{
-            attention_output::{AttentionEpilogue, MergeAttentionSplits, OutputGate},
+            attention_output::{
+                AttentionEpilogue, MergeAttentionRows, MergeAttentionSplits, OutputGate,
+            },
             copy::CopyPartialPages,
             decode_attention::{DecodeAttention, SplitPartials},
             flash_attention::{FlashAttention, FlashAttentionArgs},
             kv_cache::{AttentionShape, KvCache},
             linear_input::LinearInput,
+            packed_attention::{MAX_PACKED_HEAD_DIM, PackedAttention, PackedAttentionArgs},
             rope::{RopeAndCache, RopeArgs},
         },
         passes::forward::CudaPass,
@@ -45,6 +48,10 @@ impl CudaPass<'_> {
         };
         let (gate, prefill_rows) = (self.gate(layer, attention), rows - self.step.decoding);
         let mut rope = self.rope_args(layer, attention);
+        if self.is_sliced && self.step.query_tiles > 0 && head_dim <= MAX_PACKED_HEAD_DIM {
+            return self.packed_attention(rope, cache, gate, out);
+        }
+
         // A draft token attends to other rows of its pass, so their keys must be stored beforehand.
         let stored = if self.step.has_drafts {
             rows
@@ -81,6 +88,53 @@ impl CudaPass<'_> {
             )?;
         }
         Ok(())
+    }
+
+    /// Computes attention for a training pass, whose keys and values need no pages.
+    fn packed_attention(
+        &self,
+        rope: RopeArgs,
+        cache: KvCache,
+        gate: OutputGate,
+        out: LinearInput,
+    ) -> Result<()> {
+        let (at, head_dim) = (&self.step.at, self.config.head_dim);
+        let cache = KvCache { pages: 0, ..cache };
+        RopeAndCache {
+            qkv: at.qkv,
+            rope,
+            q: at.q,
+            cache,
+        }
+        .launch(self.gpu, head_dim)?;
+
+        let args = PackedAttentionArgs {
+            q: at.q,
+            kv: at.kv,
+            tiles: at.query_tiles,
+            out: at.ungated,
+            lse: at.lse,
+            stride: out.in_features + out.lora_cols,
+            heads: cache.heads,
+            kv_heads: cache.kv_heads,
+            window: cache.window,
+        };
+        let shape = AttentionShape {
+            rows: self.step.rows,
+            head_dim,
+            attended: self.attended.prefill,
+        };
+        PackedAttention { args }.launch(self.gpu, shape, self.step.query_tiles)?;
+        if out.lora_cols == 0 && gate.x == 0 {
+            return Ok(());
+        }
+        AttentionEpilogue {
+            positions: at.positions,
+            src: at.ungated,
+            gate,
+            out,
+        }
+        .launch(self.gpu)
     }
 
     /// Computes attention for the prefill rows. A tile of tokens shares each key that is loaded.
@@ -149,6 +203,17 @@ impl CudaPass<'_> {
             stores_keys: i32::from(!self.step.has_drafts),
         }
         .launch(self.gpu, shape)?;
+
+        if self.is_sliced && out.lora_cols == 0 {
+            let merge = MergeAttentionRows {
+                partials,
+                positions: cache.positions,
+                gate: *gate,
+                x: out.x,
+                in_features: out.in_features,
+            };
+            return merge.launch(self.gpu, shape);
+        }
         MergeAttentionSplits {
             partials,
             positions: cache.positions,

@@ -1,0 +1,215 @@
+//! Queues the next decode pass before the tokens of the current one are read, so that the GPU doesn't
+//! wait for the host (asynchronous scheduling in vLLM).
+//!
+//! A queued pass is a guess. Its results are used for those sequences that the next call really
+//! continues, which batch invariance allows. If that call asks for anything else, it runs a new pass.
+
+use std::sync::Arc;
+
+use tina_model_files::Result;
+
+use super::token_sampling::decode_sampled;
+use crate::{
+    Adapter,
+    cuda::{
+        Buffer, CudaAdapter, CudaModel, CudaPages, PassRows, RowRequest, driver::Pinned,
+        prepare_adapter,
+    },
+    decoder::SamplingPass,
+    kernels::distribution::{AllowedTokens, SampleSpec, Sampled},
+    kv::{KvCache, SlotPlan},
+};
+
+/// The sampled tokens and log-probs of a pass. The GPU keeps its own copy for the next pass, because a
+/// pass of another cache may overwrite the workspace in between.
+#[derive(Debug)]
+struct Results {
+    on_gpu: Buffer<i32>,
+    on_host: Pinned,
+}
+
+#[derive(Debug)]
+struct QueuedPass {
+    results: Results,
+    adapter: Option<Arc<CudaAdapter>>,
+    /// The input token of each row, and how the next one is sampled.
+    rows: Vec<(u32, SampleSpec)>,
+}
+
+/// What a KV cache remembers between two passes.
+#[derive(Debug, Default)]
+pub(crate) struct Lookahead {
+    queued: Option<QueuedPass>,
+    spare: Vec<Results>,
+}
+
+impl QueuedPass {
+    /// Returns the row that has computed each sequence of `pass`, if all have one.
+    fn rows_of(
+        &self,
+        cache: &KvCache,
+        pass: &SamplingPass<'_>,
+        specs: &[SampleSpec],
+    ) -> Option<Vec<usize>> {
+        let mut found = Vec::with_capacity(specs.len());
+        for ((row, token), spec) in cache.queued_rows(pass.slots).zip(&pass.tokens).zip(specs) {
+            let (own_token, own) = self.rows.get(row?)?;
+            if (own_token, own.uniform, own.distribution)
+                != (token, spec.uniform, spec.distribution)
+            {
+                return None;
+            }
+            found.push(row?);
+        }
+        Some(found)
+    }
+}
+
+/// Returns the sampling parameters of a pass in which each sequence decodes one unconstrained token.
+fn plain_specs<'a>(pass: &'a SamplingPass<'_>) -> Option<&'a [SampleSpec]> {
+    let specs = pass.sampling_params.as_deref()?;
+    let is_plain = pass.prompts.is_empty()
+        && pass.drafting == 0
+        && pass.tokens.len() == specs.len()
+        && specs.iter().all(|spec| spec.allowed == AllowedTokens::ALL);
+    is_plain.then_some(specs)
+}
+
+impl CudaModel {
+    /// Runs `pass` or finds it queued, and queues the one that [`KvCache::expect_next_pass`] has announced.
+    /// Returns `None` if there is nothing to find or to queue.
+    pub(crate) fn decode_ahead(
+        &self,
+        cache: &mut KvCache,
+        pass: &SamplingPass<'_>,
+    ) -> Result<Option<Vec<Sampled>>> {
+        let next_uniforms = cache.take_next_uniforms();
+        let adapter = pass
+            .adapter
+            .map(|adapter| prepare_adapter(&self.gpu, adapter, &self.config))
+            .transpose()?;
+        let specs = plain_specs(pass);
+        let mut found = None;
+        if let Some(queued) = lookahead(cache)?.queued.take() {
+            let is_same =
+                queued.adapter.as_ref().map(Arc::as_ptr) == adapter.as_ref().map(Arc::as_ptr);
+            match specs.and_then(|specs| queued.rows_of(cache, pass, specs)) {
+                Some(rows) if is_same => found = Some((queued.results, rows)),
+                _ => lookahead(cache)?.spare.push(queued.results),
+            }
+        }
+        cache.forget_queued_rows();
+
+        let Some(specs) = specs else { return Ok(None) };
+        let queues_next = next_uniforms.len() == specs.len() && cache.supports_prefix_caching();
+        let (mut results, rows) = match found {
+            Some(found) => found,
+            None if queues_next => {
+                let results =
+                    self.start(cache, pass.slots, &pass.tokens, None, specs, pass.adapter)?;
+                (results, (0..specs.len()).collect())
+            }
+            None => return Ok(None),
+        };
+
+        let with_uniform = |(spec, uniform): (&SampleSpec, f64)| SampleSpec {
+            uniform,
+            ..spec.clone()
+        };
+        let next_specs: Vec<SampleSpec> =
+            specs.iter().zip(next_uniforms).map(with_uniform).collect();
+        let mut next = None;
+        if queues_next {
+            next = self.start_next(cache, pass, &results, &rows, &next_specs)?;
+        }
+
+        let all = decode_sampled(results.on_host.values()?);
+        let sampled: Vec<Sampled> = rows.iter().map(|row| all[*row]).collect();
+        let lookahead = lookahead(cache)?;
+        lookahead.spare.push(results);
+        lookahead.queued = next.map(|results| QueuedPass {
+            results,
+            adapter,
+            rows: sampled
+                .iter()
+                .map(|one| one.token)
+                .zip(next_specs)
+                .collect(),
+        });
+        Ok(Some(sampled))
+    }
+
+    /// Queues the pass after `pass`, whose tokens are in these `rows` of `earlier`. Returns `None` if there
+    /// is no room for it.
+    fn start_next(
+        &self,
+        cache: &mut KvCache,
+        pass: &SamplingPass<'_>,
+        earlier: &Results,
+        rows: &[usize],
+        specs: &[SampleSpec],
+    ) -> Result<Option<Results>> {
+        let Some(plan) = cache.plan_ahead(pass.slots) else {
+            return Ok(None);
+        };
+        let rows: Vec<u32> = rows.iter().map(|row| *row as u32).collect();
+        match self.start(
+            cache,
+            &plan,
+            &rows,
+            Some(&earlier.on_gpu),
+            specs,
+            pass.adapter,
+        ) {
+            Ok(results) => {
+                cache.mark_queued(&plan);
+                Ok(Some(results))
+            }
+            Err(error) if error.is_out_of_memory() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Launches a decode pass and the copy of its results, without waiting for them.
+    fn start(
+        &self,
+        cache: &mut KvCache,
+        plan: &SlotPlan,
+        tokens: &[u32],
+        earlier: Option<&Buffer<i32>>,
+        specs: &[SampleSpec],
+        adapter: Option<&Adapter>,
+    ) -> Result<Results> {
+        let words = 2 * cache.slots();
+        let mut results = match lookahead(cache)?.spare.pop() {
+            Some(results) => results,
+            None => Results {
+                on_gpu: Buffer::new(&self.gpu, words)?,
+                on_host: Pinned::new(&self.gpu, words)?,
+            },
+        };
+
+        let requests: Vec<RowRequest> = specs.iter().cloned().map(RowRequest::Sample).collect();
+        let rows = PassRows {
+            tokens,
+            earlier,
+            wanted: &Vec::from_iter(0..tokens.len()),
+            requests: &requests,
+            states: &[],
+            drafting: 0,
+        };
+        let (pages, spans) = cache.gpu_pages(&[], plan)?;
+        self.run(pages, &spans, &rows, adapter, |output| {
+            results.on_gpu.copy_from(output.sampled, 2 * tokens.len())
+        })?;
+        results
+            .on_host
+            .download(&self.gpu, &results.on_gpu, 2 * tokens.len())?;
+        Ok(results)
+    }
+}
+
+fn lookahead(cache: &mut KvCache) -> Result<&mut Lookahead> {
+    let (pages, _): (&mut CudaPages, _) = cache.gpu_pages(&[], &SlotPlan::default())?;
+    Ok(&mut pages.lookahead)
+}

@@ -1,0 +1,86 @@
+//! Tests the kernels that `TINA_GPU=hopper,sliced` turns on. The emulator runs their portable twins.
+
+use tina_gpu_emulator::{launched, with_gpu_where};
+use tina_model::{Device, DeviceName, Dropout, LoadOptions, self_test};
+
+use crate::{
+    gpu::{self, check_batch_invariance, config, gemma, lfm2, qwen3_5},
+    gpu_learning,
+};
+
+const SWITCHES: [(&str, &str); 1] = [("TINA_GPU", "hopper,sliced")];
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn sampling_is_correct_and_batch_invariant_on_any_gpu() -> Result<(), String> {
+    with_gpu_where(&SWITCHES, || {
+        gpu::compare(&config("qwen2", 64, 6));
+        check_batch_invariance(&config("llama", 64, 3));
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn training_is_correct_on_any_gpu() -> Result<(), String> {
+    with_gpu_where(&SWITCHES, || {
+        gpu_learning::compare(&config("qwen3", 128, 3), Some(Dropout { p: 0.1, seed: 5 }));
+    })
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_other_kinds_of_layers_are_correct_on_any_gpu() -> Result<(), String> {
+    with_gpu_where(&SWITCHES, || {
+        let mut windowed = gemma();
+        windowed.head_dim = 64;
+        for config in [gemma(), windowed, lfm2(), qwen3_5()] {
+            gpu::compare(&config);
+            gpu_learning::compare(&config, None);
+        }
+    })
+}
+
+/// Runs the self-test, and returns the optional kernels that it has chosen and passed with.
+fn kernels_after_self_test() -> Vec<&'static str> {
+    let device = Device::open(DeviceName::Cuda(0)).unwrap();
+    let options = LoadOptions::for_sampling(device.clone());
+    self_test(&config("llama", 64, 3), &options).unwrap();
+    let Device::Cuda(gpu) = device else {
+        panic!("not a GPU");
+    };
+    assert_eq!(gpu.warnings(), [""; 0]);
+    gpu.optional_kernels()
+}
+
+fn has_launched_sliced_matmul() -> bool {
+    let all = launched().unwrap();
+    all.iter()
+        .any(|(name, _)| name.starts_with("sliced_matmul"))
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_cublaslt_that_is_not_batch_invariant_is_replaced() -> Result<(), String> {
+    let settings = [
+        ("TINA_GPU_EMULATOR_FAILING_ALGORITHMS", "4"),
+        ("TINA_GPU_EMULATOR_FAILING_ROWS", "1-16"),
+    ];
+    with_gpu_where(&settings, || {
+        assert_eq!(kernels_after_self_test(), ["sliced"]);
+        assert!(has_launched_sliced_matmul());
+    })
+}
+
+/// The emulator refuses Hopper's PTX, as a driver might.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_hopper_without_its_kernels_keeps_the_portable_ones_and_cublaslt() -> Result<(), String> {
+    let settings = [
+        ("TINA_GPU_EMULATOR_CAPABILITY", "90"),
+        ("TINA_GPU", "hopper"),
+    ];
+    with_gpu_where(&settings, || {
+        assert_eq!(kernels_after_self_test(), [""; 0]);
+        assert!(!has_launched_sliced_matmul());
+    })
+}
