@@ -1,5 +1,5 @@
 //! The real [`NcclBackend`]: a two-rank communicator for each link, and one `ncclBroadcast` for
-//! each file. It has not been run on a real GPU yet.
+//! each file.
 
 use std::{collections::VecDeque, sync::Arc};
 

@@ -66,7 +66,7 @@ fn describe_speed(device: DeviceName, speed: GpuSpeed) -> Finding {
     ])
 }
 
-/// A slow step is no failure, because no real GPU has confirmed the forecast.
+/// A slow step is no failure, because the forecast is only a model.
 fn describe_time(name: &str, tokens: f64, seconds: f64, forecast: Option<f64>) -> Finding {
     let mut detail = format!(
         "{seconds:.2} s for {tokens:.0} tokens, {:.0} tokens/s",
