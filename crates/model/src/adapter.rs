@@ -10,7 +10,7 @@ pub use folder::AdapterFolder;
 use std::{
     any::Any,
     collections::{HashMap, HashSet},
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex, OnceLock, Weak},
 };
 
 use candle_core::{DType, Tensor};
@@ -107,6 +107,16 @@ pub struct Adapter {
     /// The same weights by layer and module, as Tina's own kernels need them.
     pub(crate) layers: Arc<Vec<LayerPairs>>,
     on_devices: Arc<Mutex<Vec<DeviceCopy>>>,
+}
+
+/// Recognizes an adapter and its clones, without keeping their weights.
+#[derive(Debug)]
+pub(crate) struct AdapterId(Weak<Vec<Tensor>>);
+
+impl PartialEq for AdapterId {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
 }
 
 /// An adapter's weights in the memory of a device.
@@ -248,6 +258,10 @@ impl Adapter {
             matrices: Arc::new(matrices),
             on_devices: Arc::default(),
         })
+    }
+
+    pub(crate) fn id(&self) -> AdapterId {
+        AdapterId(Arc::downgrade(&self.matrices))
     }
 
     pub fn config(&self) -> &LoraConfig {

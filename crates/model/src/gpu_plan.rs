@@ -9,7 +9,10 @@ pub mod torch;
 
 use tina_model_files::{Dtype, GpuWorkload, ModelConfig, ModelError};
 
-use crate::{PassMemory, PassShape, StepMemory, gpu_gradient_bytes, gpu_sampling_bytes};
+use crate::{
+    PassMemory, PassShape, StepMemory, cuda::optimizer_bytes, gpu_gradient_bytes,
+    gpu_sampling_bytes,
+};
 
 /// The driver's overhead per process in bytes, for the CUDA context, the kernels and cuBLASLt. This
 /// is a guess that has not been measured on a GPU.
@@ -37,6 +40,8 @@ pub struct GpuPlan {
     pub slots: usize,
     /// The memory of the learner's largest micro-batch, if the learner is on this GPU.
     learning: Option<StepMemory>,
+    /// The number of parameters that are trained on this GPU.
+    trained_parameters: usize,
     /// The size of one copy of the model.
     weights: usize,
     /// The memory beside the weights within which the learner keeps activations.
@@ -99,6 +104,7 @@ impl GpuPlan {
             workers: workload.workers,
             slots: workload.slots,
             learning,
+            trained_parameters: usize::from(workload.trains) * parameters,
             weights: pass.weights,
             learning_limit: usize::MAX,
             shape,
@@ -194,9 +200,10 @@ impl GpuPlan {
         let training = self
             .learning
             .map_or(0, |step| self.learning(step.layers_kept(Some(room))));
+        let fixed = self.fixed_on(total);
         PeakMemory {
-            total: self.fixed + kv_cache.max(training + during_update),
-            fixed: self.fixed,
+            total: fixed + kv_cache.max(training + during_update),
+            fixed,
             training,
             kv_cache,
         }
@@ -218,7 +225,14 @@ impl GpuPlan {
     /// Returns the usable memory after `fixed` on a GPU of `total` bytes. 3/64 is reserved, because
     /// the KV cache grows in increments of 1/64 of the GPU and leaves 1/32 free.
     fn room(&self, total: usize) -> usize {
-        (total * 61 / 64).saturating_sub(self.fixed)
+        (total * 61 / 64).saturating_sub(self.fixed_on(total))
+    }
+
+    /// Returns `fixed` with the optimizer's state. That is small, so on a GPU where the run only just
+    /// fits, it takes from the reserve.
+    fn fixed_on(&self, total: usize) -> usize {
+        let spare = total.saturating_sub(self.min_gpu_bytes()) * 61 / 64;
+        self.fixed + optimizer_bytes(self.trained_parameters, total).min(spare)
     }
 }
 
@@ -333,8 +347,9 @@ mod tests {
                 } else {
                     learning + sampling
                 };
-                assert!(plan.fixed + beside <= total, "{total} with {sets}");
-                assert_eq!(plan.peak(total, sampling).total, plan.fixed + beside);
+                let used = plan.fixed_on(total) + beside;
+                assert!(used <= total, "{total} with {sets}");
+                assert_eq!(plan.peak(total, sampling).total, used);
                 assert!(plan.workers == 0 || plan.sequences(total) > 0);
             }
             assert!(plan.room(least - least / 50) < plan.learning(0) + plan.sequence);

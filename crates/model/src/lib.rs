@@ -58,8 +58,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use adapter::{Adapter, AdapterFolder};
 pub use control_groups::memory_kills;
 pub use cuda::{
-    CheckResult, Gpu, GpuMemory, GpuSpeed, GpuUnavailable, OperationTime, SelfTestReport,
-    Workbench, gpu_logit_chunk_rows, gpu_sampling_bytes, self_test,
+    CheckResult, Gpu, GpuGradient, GpuMemory, GpuMoments, GpuSpeed, GpuUnavailable, OperationTime,
+    SelfTestReport, Workbench, gpu_logit_chunk_rows, gpu_sampling_bytes, self_test,
 };
 pub use datasheets::{GpuKind, UnknownGpu};
 pub use decoder::{Decoder, PREFILL_ROWS};

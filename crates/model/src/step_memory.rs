@@ -11,7 +11,8 @@ pub struct StepMemory {
     /// The memory of the largest micro-batch.
     pub pass: PassMemory,
     /// The memory outside the micro-batches. On a CPU this is the process, the adapter, the
-    /// optimizer state and the gradients. On a GPU it is only the gradients.
+    /// optimizer state and the gradients. On a GPU it is only the gradients, since the optimizer's
+    /// state is already allocated when a step measures the free memory.
     pub overhead: usize,
     /// Whether the reference model is also run, for the KL term.
     pub base: bool,

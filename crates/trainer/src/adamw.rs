@@ -43,6 +43,26 @@ impl Default for AdamW {
     }
 }
 
+impl AdamW {
+    /// Returns the coefficients of the update with this number, which counts from 1.
+    pub(crate) fn coefficients(&self, update: u64, gradient_scale: f64) -> AdamWUpdate {
+        let Self {
+            lr, beta1, beta2, ..
+        } = *self;
+        let correction1 = 1.0 - beta1.powf(update as f64);
+        let correction2 = (1.0 - beta2.powf(update as f64)).sqrt();
+        AdamWUpdate {
+            gradient_scale: gradient_scale as f32,
+            first_moment_weights: [beta1 as f32, (1.0 - beta1) as f32],
+            second_moment_weights: [beta2 as f32, (1.0 - beta2) as f32],
+            root_scale: (1.0 / correction2) as f32,
+            eps: self.eps as f32,
+            step_size: (lr / correction1) as f32,
+            weight_decay_factor: (1.0 - lr * self.weight_decay) as f32,
+        }
+    }
+}
+
 /// The optimizer state: moving averages of each gradient and its square, and the update count.
 #[derive(Clone, Debug)]
 pub(crate) struct Moments {
@@ -72,23 +92,8 @@ impl Moments {
         gradients: &[Tensor],
         gradient_scale: f64,
     ) -> Result<Vec<Tensor>> {
-        let lr = adamw.lr;
-        let beta1 = adamw.beta1;
-        let beta2 = adamw.beta2;
-
         self.updates += 1;
-        let correction1 = 1.0 - beta1.powf(self.updates as f64);
-        let correction2 = (1.0 - beta2.powf(self.updates as f64)).sqrt();
-        let update = AdamWUpdate {
-            gradient_scale: gradient_scale as f32,
-            first_moment_weights: [beta1 as f32, (1.0 - beta1) as f32],
-            second_moment_weights: [beta2 as f32, (1.0 - beta2) as f32],
-            root_scale: (1.0 / correction2) as f32,
-            eps: adamw.eps as f32,
-            step_size: (lr / correction1) as f32,
-            weight_decay_factor: (1.0 - lr * adamw.weight_decay) as f32,
-        };
-
+        let update = adamw.coefficients(self.updates, gradient_scale);
         let results = thread_pool::map(parameters.len(), |index| {
             let state = [&parameters[index], &self.first[index], &self.second[index]];
             update_matrix(&update, &gradients[index], state)

@@ -32,7 +32,8 @@
 //!
 //! - [`Trainer`] (in `trainer`) trains on [`TrainingSequence`]s (in `sequence`).
 //! - [`loss`] has all losses, and [`advantage`] turns rewards into advantages.
-//! - `adamw` is the optimizer, and `moments` saves and loads its state.
+//! - `adamw` is the optimizer, `update` runs it on the GPU or the host, and `moments` saves and
+//!   loads its state.
 //! - `error` has [`TrainError`] and the errors that it wraps.
 //!
 //! These modules implement the forward and backward passes:
@@ -56,6 +57,7 @@ pub mod ranks;
 mod sequence;
 mod trainer;
 mod tree;
+mod update;
 
 pub use self::{
     adamw::AdamW,

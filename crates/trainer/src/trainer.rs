@@ -9,7 +9,7 @@ use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, TopK, Updates
 
 use crate::{
     Loss, Optimizer, Progress, TrainError, TrainingSequence,
-    adamw::{Moments, clip_scale, global_norm, zeros_like},
+    adamw::Moments,
     loss::LossStats,
     micro_batch::{MicroBatch, PrefixSharing, groups, pack_sequences},
     pass::{Pass, PassOutcome},
@@ -18,6 +18,7 @@ use crate::{
         SharedRanks, TopKSettings,
     },
     tree::balance,
+    update::{StoredMoments, Update},
 };
 
 /// The options of a trainer. The defaults suit most uses.
@@ -77,14 +78,14 @@ pub struct Trainer {
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     adapter: Adapter,
-    moments: Moments,
+    moments: StoredMoments,
     /// The serialized adapter, which is created on first use.
     file: OnceLock<Arc<Vec<u8>>>,
     digest: OnceLock<Digest>,
 }
 
 impl Snapshot {
-    fn new(adapter: Adapter, moments: Moments) -> Self {
+    fn new(adapter: Adapter, moments: StoredMoments) -> Self {
         Self {
             adapter,
             moments,
@@ -102,13 +103,16 @@ impl Snapshot {
 /// serialize it while training goes on.
 #[derive(Clone, Debug)]
 pub struct OptimizerState {
-    moments: Moments,
+    moments: StoredMoments,
     parameter_names: Vec<String>,
 }
 
 impl OptimizerState {
     pub fn into_safetensors(self) -> Result<Vec<u8>, TrainError> {
-        Ok(self.moments.to_safetensors(&self.parameter_names)?)
+        Ok(self
+            .moments
+            .to_host()?
+            .to_safetensors(&self.parameter_names)?)
     }
 }
 
@@ -203,7 +207,7 @@ impl Trainer {
         Self {
             options,
             decoder,
-            weights: Snapshot::new(adapter, moments),
+            weights: Snapshot::new(adapter, StoredMoments::Host(moments)),
             gradients: None,
         }
     }
@@ -310,30 +314,18 @@ impl Trainer {
     /// Applies gradient clipping and an optimizer update, and returns the gradient norm before
     /// clipping. Does nothing if no gradient was accumulated since the last step.
     pub fn step(&mut self, optimizer: impl Into<Optimizer>) -> Result<f64, TrainError> {
-        let optimizer = optimizer.into();
         let Some(accumulated) = self.gradients.take() else {
             return Ok(0.0);
         };
 
-        let adapter = &self.weights.adapter;
-        let parameters = adapter.parameters();
-        let (norm, gradients) = match accumulated.into_tensors(adapter)? {
-            Some(gradients) => (global_norm(&gradients)?, gradients),
-            // All sequences had weight 0, so the gradient is zero.
-            None => (0.0, zeros_like(&parameters)?),
+        let update = Update {
+            optimizer: optimizer.into(),
+            adapter: &self.weights.adapter,
+            moments: &self.weights.moments,
         };
-        if !norm.is_finite() {
-            return Err(TrainError::InfiniteGradient { norm });
-        }
-
-        let scale = clip_scale(norm, optimizer.max_grad_norm());
-        let mut moments = self.weights.moments.clone();
-        let updated = match &optimizer {
-            Optimizer::AdamW(adamw) => moments.update(adamw, &parameters, &gradients, scale)?,
-            Optimizer::Muon(muon) => muon.update(&mut moments, &parameters, &gradients, scale)?,
-        };
-        self.weights = Snapshot::new(adapter.with_parameters(updated)?, moments);
-        Ok(norm)
+        let updated = update.apply(accumulated, self.decoder.config())?;
+        self.weights = Snapshot::new(updated.adapter, updated.moments);
+        Ok(updated.norm)
     }
 
     /// Keeps only `fraction` of the adapter's change since `before`. The optimizer state stays as it
@@ -403,7 +395,7 @@ impl Trainer {
 
     /// Returns the number of optimizer updates so far.
     pub fn updates(&self) -> u64 {
-        self.weights.moments.updates
+        self.weights.moments.updates()
     }
 
     pub fn decoder(&self) -> &Arc<Decoder> {

@@ -16,7 +16,7 @@ use tina_model_files::Result;
 /// gradient of A precedes that of Bᵀ.
 #[derive(Debug)]
 pub(crate) struct CudaGradients {
-    gpu: Arc<Gpu>,
+    pub(super) gpu: Arc<Gpu>,
     pub(super) values: Buffer<f32>,
 }
 
@@ -44,7 +44,8 @@ impl GradientSums for CudaGradients {
         if self.values.len() != other.values.len() {
             return Err(another_adapter());
         }
-        add_gradients(&self.gpu, &self.values, &other.values)
+        let count = self.values.len();
+        add_gradients(&self.gpu, self.values.at(0), other.values.at(0), count)
     }
 
     fn into_tensors(self: Box<Self>, adapter: &Adapter) -> Result<Vec<Tensor>> {
@@ -52,10 +53,15 @@ impl GradientSums for CudaGradients {
     }
 
     fn to_values(&self) -> Result<Vec<f32>> {
-        let mut values = vec![0.0; self.values.len()];
-        // The copy would take the page faults on one thread, and they cost more than it does.
-        thread_pool::for_each_chunk(&mut values, 1 << 20, |_, chunk| black_box(chunk).fill(0.0));
-        self.values.read(0, &mut values)?;
-        Ok(values)
+        download(&self.values)
     }
+}
+
+/// Copies a large buffer to the host.
+pub(super) fn download(buffer: &Buffer<f32>) -> Result<Vec<f32>> {
+    let mut values = vec![0.0; buffer.len()];
+    // The copy would take the page faults on one thread, and they cost more than it does.
+    thread_pool::for_each_chunk(&mut values, 1 << 20, |_, chunk| black_box(chunk).fill(0.0));
+    buffer.read(0, &mut values)?;
+    Ok(values)
 }

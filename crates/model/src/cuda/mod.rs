@@ -6,7 +6,7 @@
 //! - `passes`: sampling and training, composed of these operations
 //! - `weights`: frozen weights with fused LoRA; `quantized`: block-quantized weights; `load`: uploads
 //!   them; `memory`: its estimates
-//! - `pages`: the paged KV cache; `gradients`: gradient accumulation
+//! - `pages`: the paged KV cache; `gradients`: gradient accumulation; `optimizer`: AdamW
 //! - `backend`: the implementation of the trait
 //! - `self_test`: compares the kernels with the CPU's; `workbench`: times each operation; `speed`:
 //!   measures memory bandwidth and matmul throughput
@@ -20,6 +20,7 @@ mod gradients;
 mod load;
 mod memory;
 mod ops;
+mod optimizer;
 mod pages;
 mod passes;
 mod ptx;
@@ -39,6 +40,8 @@ pub(crate) use driver::{
 pub use driver::{Gpu, GpuMemory, GpuUnavailable};
 pub(crate) use gradients::CudaGradients;
 use ops::matmul::Matmuls;
+pub(crate) use optimizer::optimizer_bytes;
+pub use optimizer::{GpuGradient, GpuMoments};
 pub(crate) use pages::CudaPages;
 use passes::{
     graphs::CudaGraphCache, mixers::recurrent::CudaRecurrent, training::Spare, workspace::Workspace,

@@ -17,6 +17,7 @@ use crate::{
     attention::Attention,
     cuda::passes::mixers::CudaMixer,
     cuda::passes::mixers::recurrent::{CudaRecurrent, HostRecurrent},
+    gradients::another_adapter,
     kernels::{
         bf16::{round, to_bf16},
         blocks::Blocks,
@@ -25,7 +26,7 @@ use crate::{
     load::{LayerNorms, RmsNorm},
 };
 use tina_model_files::{
-    Result,
+    LoraPart, Result,
     config::ModelConfig,
     lora::{
         LoraConfig,
@@ -263,6 +264,14 @@ pub(super) struct PairLayout {
     pub(super) parameter: usize,
 }
 
+/// The GPU addresses of one module's A and B, and the offset of their gradients.
+pub(super) struct PairPlace {
+    pub(super) a: u64,
+    pub(super) b: u64,
+    pub(super) b_stride: usize,
+    pub(super) gradient: usize,
+}
+
 impl PairLayout {
     /// The column of x Aᵀ at which the next module starts.
     pub(super) fn end_column(&self) -> usize {
@@ -343,6 +352,37 @@ impl CudaAdapter {
             weights,
             layout: AdapterLayout(layouts),
         })
+    }
+
+    /// Allocates an adapter with this layout, whose matrices a kernel then writes.
+    pub(super) fn zeros_like(&self, gpu: &Gpu) -> Result<Self> {
+        Ok(Self {
+            weights: Buffer::zeros(gpu, self.weights.len())?,
+            layout: self.layout.clone(),
+        })
+    }
+
+    /// Fails if the adapter doesn't adapt this module.
+    pub(super) fn place_of(&self, part: &LoraPart) -> Result<PairPlace> {
+        for layout in &self.layout.0[part.layer] {
+            if let Some(pair) = layout.pairs.iter().find(|pair| pair.module == part.module) {
+                let in_features = (layout.b - layout.a) / layout.lora_cols;
+                let b = layout.b + pair.first * layout.lora_cols + pair.column;
+                return Ok(PairPlace {
+                    a: self.weights.at(layout.a + pair.column * in_features),
+                    b: self.weights.at(b),
+                    b_stride: layout.lora_cols,
+                    gradient: pair.parameter,
+                });
+            }
+        }
+        Err(another_adapter())
+    }
+
+    pub(super) fn to_values(&self) -> Result<Vec<f32>> {
+        let mut values = vec![bf16::ZERO; self.weights.len()];
+        self.weights.read(0, &mut values)?;
+        Ok(values.into_iter().map(bf16::to_f32).collect())
     }
 
     /// Copies the adapter's matrices into `layers`.

@@ -88,6 +88,8 @@ pub(super) fn kernel_cost(args: &Arguments<'_>, memory: &mut Memory) -> Result<O
 
         // Adapters and their gradients.
         "add_gradients" => bytes(12.0 * int(2)),
+        "sum_squares" => bytes(4.0 * int(2)),
+        "adamw" => bytes(30.0 * int(5) * int(6)),
         "copy_columns" => bytes(32.0 * int(4) * int(5)),
 
         // Quantized weights. A thread block dequantizes 16 rows.

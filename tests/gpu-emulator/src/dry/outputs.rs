@@ -17,6 +17,8 @@ pub(super) const SAMPLE: &str = "sample_tokens";
 /// Every token has this log-prob, so that workers and the learner agree.
 const LOGPROB: f32 = -0.5;
 const ENTROPY: f32 = 1.0;
+/// Each partial sum of the gradient's squares has this value.
+const SUM_OF_SQUARES: f32 = 1e-6;
 /// Tokens come from the middle half of this many ids, because special tokens are at either end.
 const MAX_VOCABULARY: i32 = 1 << 14;
 /// A completion ends at the latest this many standard deviations above the median.
@@ -102,6 +104,10 @@ impl Outputs {
                 let result = [LOGPROB, ENTROPY].map(f32::to_le_bytes);
                 write_rows(memory, args.pointer(6), args, result.as_flattened())?;
                 *self.pass() = PassInputs::default();
+            }
+            "sum_squares" => {
+                let sums = SUM_OF_SQUARES.to_le_bytes().repeat(16);
+                write_rows(memory, args.pointer(1), args, &sums)?;
             }
             "select_top_k" => {
                 let tokens = (0..args.int(2) as u32).flat_map(u32::to_le_bytes);

@@ -29,8 +29,16 @@ impl<T: DeviceRepr> Buffer<T> {
         T: ValidAsZeroBits,
     {
         let mut buffer = Self::new(gpu, len)?;
-        gpu.stream.memset_zeros(&mut buffer.0)?;
+        buffer.set_to_zero(0..buffer.len())?;
         Ok(buffer)
+    }
+
+    pub(crate) fn set_to_zero(&mut self, range: Range<usize>) -> Result<()>
+    where
+        T: ValidAsZeroBits,
+    {
+        let stream = self.0.stream().clone();
+        Ok(stream.memset_zeros(&mut self.0.slice_mut(range))?)
     }
 
     pub(crate) fn from_slice(gpu: &Gpu, values: &[T]) -> Result<Self> {

@@ -12,12 +12,11 @@ kernels! {
     AddGradients for ["add_gradients"] { a: u64, b: u64, count: i32 }
 }
 
-/// Computes a += b. The length is a multiple of 4.
-pub(crate) fn add_gradients(gpu: &Gpu, a: &Buffer<f32>, b: &Buffer<f32>) -> Result<()> {
-    let count = a.len();
+/// Computes a += b, for the floats at these addresses. `count` is a multiple of 4.
+pub(crate) fn add_gradients(gpu: &Gpu, a: u64, b: u64, count: usize) -> Result<()> {
     let parameters = AddGradients {
-        a: a.at(0),
-        b: b.at(0),
+        a,
+        b,
         count: count as i32,
     };
     let launch = Launch::new([count.div_ceil(1024), 1, 1], 256, Work::bytes(12 * count));
@@ -28,7 +27,8 @@ pub(super) fn case(gpu: &Gpu, config: &ModelConfig) -> Result<f32> {
     let [a, b] =
         [1, 2].map(|seed| signed_values(config.hidden_size * config.intermediate_size, seed));
     let sum = Buffer::from_slice(gpu, &a)?;
-    add_gradients(gpu, &sum, &Buffer::from_slice(gpu, &b)?)?;
+    let other = Buffer::from_slice(gpu, &b)?;
+    add_gradients(gpu, sum.at(0), other.at(0), sum.len())?;
 
     let mut found = vec![0.0; a.len()];
     sum.read(0, &mut found)?;

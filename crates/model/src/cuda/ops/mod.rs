@@ -24,6 +24,7 @@ pub(crate) mod lora_backward;
 pub(crate) mod matmul;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod matmul_descriptor;
+pub(crate) mod optimizer;
 pub(crate) mod packed_attention;
 pub(crate) mod quantized_matmul;
 pub(crate) mod rms_norm;

@@ -3,6 +3,7 @@
 //! Each check needs only a few kernels that the earlier ones didn't, so the first one that fails
 //! points at its cause. The tolerances are several times the errors of bf16 on a healthy GPU.
 
+mod optimizer;
 mod top_k;
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
@@ -101,12 +102,14 @@ pub(super) const INFERENCE: [Check; 7] = [
     Check(QUEUED_DECODING, F32, Pair::queued_decoding),
 ];
 
-pub(super) const TRAINING: [Check; 5] = [
+pub(super) const TRAINING: [Check; 7] = [
     Check("the sum of all probabilities", F32, Pair::normalization),
     Check("the forward pass of training", LOG_PROBS, Pair::forward),
     Check("the gradient", GRADIENTS, Pair::backward),
     Check("the gradient with dropout", GRADIENTS, Pair::dropout),
     Check("gradient accumulation", F32, Pair::accumulation),
+    Check("the gradient's norm", F32, Pair::gradient_norm),
+    Check("the update of AdamW", F32, Pair::adamw),
 ];
 
 pub(super) const TOP_K: [Check; 3] = [

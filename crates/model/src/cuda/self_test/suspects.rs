@@ -39,7 +39,7 @@ fn parts_of(kernel: &str) -> &'static [Part] {
         &[Part::Trunk]
     } else if is_any(&["dequantize", "quantized_matmul", "sliced_matmul", MATMUL]) {
         &[Part::Trunk, Part::Mlp, Part::Mixer]
-    } else if is_any(&["select_top_k", "top_k_logprobs"]) {
+    } else if is_any(&["select_top_k", "top_k_logprobs", "sum_squares", "adamw"]) {
         // Each of these is the only new kernel of its check, wherever the error seems to come from.
         &[Part::Trunk, Part::Mlp, Part::Mixer]
     } else if is_any(&["rms_norm", "token_logprobs_backward"]) {

@@ -13,6 +13,7 @@
     Module { name: "linear_output", text: include_str!("linear_output.ptx") },
     Module { name: "logprobs", text: include_str!("logprobs.ptx") },
     Module { name: "lora_backward", text: include_str!("lora_backward.ptx") },
+    Module { name: "optimizer", text: include_str!("optimizer.ptx") },
     Module { name: "packed_attention", text: include_str!("packed_attention.ptx") },
     Module { name: "quantized_matmul", text: include_str!("quantized_matmul.ptx") },
     Module { name: "rms_norm", text: include_str!("rms_norm.ptx") },
