@@ -15,7 +15,7 @@ use super::{
 };
 use crate::Result;
 
-/// The prompt length that `tina check` assumes by default.
+/// The prompt length that `tina check` assumes without a dataset.
 const FORECAST_PROMPT_TOKENS: usize = 200;
 
 #[derive(Serialize)]
