@@ -194,12 +194,12 @@ fn rows_in_windows_1252_are_read_and_skipped_rows_explained_once() {
     let windows: Vec<u8> = table.chars().map(|c| u8::try_from(c).unwrap()).collect();
     fs::write(bench.path("p.csv"), windows).unwrap();
     let shown = printed(&run(&bench, &["init", "p.csv", "--model", "model"]));
-    for words in ["30 examples to train on", "2 bad rows", "Windows-1252"] {
+    for words in ["30 examples to train on", "2 bad rows", "not UTF-8"] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
     assert_eq!(shown.matches("skipped: ").count(), 1, "{shown}");
     let shown = printed(&run(&bench, &["data", "p.toml"]));
-    assert!(shown.contains("Windows-1252"), "{shown}");
+    assert!(shown.contains("not UTF-8"), "{shown}");
 }
 
 #[test]

@@ -6,7 +6,9 @@ use serde::Serialize;
 use tina_base::device::DeviceName;
 use tina_chat::ReplyCheck;
 use tina_config::{RunConfig, overrides_with_devices};
-use tina_data::{DataReport, Dataset, PromptRenderer, ReferenceReport, SourceReport, WINDOWS_NOTE};
+use tina_data::{
+    DataReport, Dataset, GUESSED_ENCODING_NOTE, PromptRenderer, ReferenceReport, SourceReport,
+};
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_prepare::load_config;
 use tina_reward::calls::display_reference;
@@ -316,7 +318,7 @@ fn source_lines(report: &SourceReport, note: &str) -> Vec<String> {
     );
     lines.extend(report.notes().iter().map(|note| format!("    {note}")));
     if report.is_windows {
-        lines.push(format!("    {WINDOWS_NOTE}"));
+        lines.push(format!("    {GUESSED_ENCODING_NOTE}"));
     }
     lines
 }

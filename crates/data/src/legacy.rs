@@ -8,13 +8,23 @@
 use serde_json::Value;
 use tina_reply::calls::{self, ToolCalls};
 
-use crate::{ReaderOptions, options::ChoiceLayouts};
+use crate::{
+    ReaderOptions,
+    options::{ChoiceLayouts, LegacyEncoding},
+};
+
+pub const RELEASE_5ABD0F2F: ReaderOptions = ReaderOptions {
+    // Its runs have stored this name.
+    name: "verbatim",
+    legacy_encoding: LegacyEncoding::Windows1252,
+    ..ReaderOptions::DEFAULT
+};
 
 pub const RELEASE_F375C287: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "default",
     verbatim: false,
-    ..ReaderOptions::DEFAULT
+    ..RELEASE_5ABD0F2F
 };
 
 pub const RELEASE_96BBB406: ReaderOptions = ReaderOptions {
@@ -62,7 +72,7 @@ pub const RELEASE_BEA0253: ReaderOptions = ReaderOptions {
 pub const RELEASE_344026D: ReaderOptions = ReaderOptions {
     name: "344026d",
     choices: ChoiceLayouts::ListOrColumns,
-    windows_1252: false,
+    legacy_encoding: LegacyEncoding::Refused,
     context_fields: false,
     serialized_cells: false,
     optional_answers: false,
@@ -77,7 +87,8 @@ pub const RELEASE_B4F79BC: ReaderOptions = ReaderOptions {
 };
 
 /// The newest comes first.
-pub(crate) const RELEASES: [&ReaderOptions; 8] = [
+pub(crate) const RELEASES: [&ReaderOptions; 9] = [
+    &RELEASE_5ABD0F2F,
     &RELEASE_F375C287,
     &RELEASE_96BBB406,
     &RELEASE_1C886022,
@@ -105,7 +116,7 @@ pub(crate) fn earlier_column_readers(
     // Releases before bea0253 find the same columns as it does.
     RELEASES
         .into_iter()
-        .take(6)
+        .take(7)
         .skip(own.map_or(0, |at| at + 1))
 }
 

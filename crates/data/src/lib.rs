@@ -68,7 +68,7 @@ pub use formats::{
     object::{object, object_of_line},
     paired::PairedFiles,
     rows,
-    text::{Text, WINDOWS_NOTE, is_blank, utf8, utf8_noting},
+    text::{GUESSED_ENCODING_NOTE, Text, is_blank, utf8, utf8_noting},
     workbook::visible_sheets,
 };
 pub use options::ReaderOptions;

@@ -20,8 +20,7 @@ pub struct ReaderOptions {
     pub(super) find_calls: fn(&str, &[Value]) -> Option<ToolCalls>,
     /// Maps a dataset's name for a speaker to the role that chat templates use.
     pub(super) role: fn(&str) -> Option<&'static str>,
-    /// Text that isn't UTF-8 may be decoded as Windows-1252.
-    pub(super) windows_1252: bool,
+    pub(super) legacy_encoding: LegacyEncoding,
     /// The prompt includes a row's context, history and system message, and class numbers are
     /// replaced by their names. The default question and answer may be nested fields.
     pub(super) context_fields: bool,
@@ -59,6 +58,15 @@ pub struct ReaderOptions {
     pub(super) verbatim: bool,
 }
 
+/// How text is decoded that is neither UTF-8 nor UTF-16.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LegacyEncoding {
+    Detected,
+    Windows1252,
+    /// The text passes through, so that the parser can report the line that isn't UTF-8.
+    Refused,
+}
+
 /// The layouts of multiple-choice rows that are recognized.
 #[derive(Clone, Copy)]
 pub(crate) enum ChoiceLayouts {
@@ -70,12 +78,12 @@ pub(crate) enum ChoiceLayouts {
 
 impl ReaderOptions {
     pub const DEFAULT: Self = Self {
-        name: "verbatim",
+        name: "lossless",
         csv_layouts: true,
         choices: ChoiceLayouts::All,
         find_calls: |text, tools| ParsedReply::without_prompt(text).tool_calls(tools),
         role,
-        windows_1252: true,
+        legacy_encoding: LegacyEncoding::Detected,
         context_fields: true,
         serialized_cells: true,
         optional_answers: true,

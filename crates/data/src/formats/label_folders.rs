@@ -8,7 +8,6 @@ use std::{
     fs,
     io::{self, Cursor, Read as _},
     path::{Path, PathBuf},
-    sync::atomic::Ordering,
 };
 
 use tina_config::Repair;
@@ -17,7 +16,7 @@ use super::{
     error::{FolderError, MalformedRow},
     file_names::{extension, is_rows, is_test, is_training, name},
     reading::FileReading,
-    text::{checked, utf8_noting},
+    text::checked,
 };
 use crate::{
     DataError,
@@ -176,17 +175,17 @@ fn decode(path: &Path, how: &FileReading) -> io::Result<Vec<u8>> {
     if !bytes.contains(&0) && std::str::from_utf8(&bytes).is_ok() {
         return Ok(bytes);
     }
-    // Without this, a final Windows-1252 letter would be taken for truncated UTF-8.
+    // Without this, a final letter of a legacy encoding would be taken for truncated UTF-8.
     bytes.push(b'\n');
-    let is_windows = how.is_windows.clone();
-    let on_windows = move || is_windows.store(true, Ordering::Relaxed);
     let mut decoded = Vec::new();
-    utf8_noting(Cursor::new(bytes), on_windows)?.read_to_end(&mut decoded)?;
+    how.decode(Cursor::new(bytes))?.read_to_end(&mut decoded)?;
     Ok(decoded)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use serde_json::{Value, json};
     use tempfile::TempDir;
 
@@ -257,9 +256,9 @@ mod tests {
                 .1
         };
         assert_eq!(row(0).unwrap()["text"], "café");
-        assert!(how.is_windows.load(Ordering::Relaxed));
+        assert!(how.has_legacy_encoding.load(Ordering::Relaxed));
         assert_eq!(row(1).unwrap()["text"], "hi");
-        assert!(row(2).unwrap_err().to_string().contains("not UTF-8"));
+        assert_eq!(row(2).unwrap()["text"], "Привет");
     }
 
     #[test]

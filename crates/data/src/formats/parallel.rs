@@ -7,7 +7,6 @@ use std::{
     fs::File,
     io::{BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
-    sync::atomic::Ordering,
 };
 
 use serde_json::Value;
@@ -19,7 +18,6 @@ use super::{
     file_names::{extension, is_test, is_training, name},
     label_folders::is_documentation,
     reading::FileReading,
-    text::utf8_noting,
 };
 use crate::{
     DataError,
@@ -215,10 +213,8 @@ pub(crate) fn rows(paths: &[PathBuf], how: &FileReading) -> Result<Rows, DataErr
 }
 
 fn read(path: &Path, how: &FileReading) -> std::io::Result<String> {
-    let is_windows = how.is_windows.clone();
-    let on_windows = move || is_windows.store(true, Ordering::Relaxed);
     let mut text = String::new();
-    utf8_noting(File::open(path)?, on_windows)?.read_to_string(&mut text)?;
+    how.decode(File::open(path)?)?.read_to_string(&mut text)?;
     Ok(text)
 }
 

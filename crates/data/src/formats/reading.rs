@@ -1,12 +1,16 @@
 //! The state that the readers of all formats share.
 
-use std::sync::{
-    Arc, Mutex, PoisonError,
-    atomic::{AtomicBool, AtomicUsize},
+use std::{
+    io::{self, Read},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
 };
 
 use tina_config::Repair;
 
+use super::text::{self, Text};
 use crate::{ReaderOptions, Repairs, repairs};
 
 /// The state for reading dataset files: the options, and the warnings collected so far.
@@ -16,8 +20,8 @@ pub(crate) struct FileReading {
     pub(crate) repairs: Repairs,
     /// The file that is being read.
     file: Arc<str>,
-    /// Set if some text was decoded as Windows-1252 because it isn't UTF-8.
-    pub(crate) is_windows: Arc<AtomicBool>,
+    /// Set if some text had a legacy encoding instead of UTF-8.
+    pub(crate) has_legacy_encoding: Arc<AtomicBool>,
     /// The 1-based line number of the first quoted CSV field that appears to contain other table
     /// rows, which suggests a stray quote. It is 0 if there is no such field.
     pub(crate) doubtful_line: Arc<AtomicUsize>,
@@ -36,6 +40,13 @@ struct SuspectRows {
 }
 
 impl FileReading {
+    /// Decodes a file's text to UTF-8, and remembers if its encoding had to be guessed.
+    pub(crate) fn decode(&self, input: impl Read + Send + 'static) -> io::Result<Text> {
+        let has_legacy_encoding = self.has_legacy_encoding.clone();
+        let on_guess = move || has_legacy_encoding.store(true, Ordering::Relaxed);
+        text::decode(input, self.options.legacy_encoding, on_guess)
+    }
+
     pub(crate) fn new(options: &'static ReaderOptions, repairs: Repairs) -> Self {
         Self {
             options,

@@ -1,44 +1,60 @@
 //! Decodes text from files and standard input to UTF-8.
 
-use std::io::{BufRead as _, BufReader, Cursor, Error, ErrorKind, Read, Result};
+use std::{
+    collections::BTreeSet,
+    io::{BufRead as _, BufReader, Cursor, Error, ErrorKind, Read, Result},
+};
+
+use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 use super::error::MalformedRow;
+use crate::options::LegacyEncoding;
 
 /// Size of the read buffer in bytes.
 const BUFFER: usize = 1 << 20;
 
+/// With fewer different letters beyond ASCII, the detector takes `naïve` for Latvian.
+const MIN_TELLING_LETTERS: usize = 3;
+
 /// A buffered reader of decoded text. See [`utf8_noting`].
 pub type Text = BufReader<Box<dyn Read + Send>>;
 
-/// The warning for text that was decoded as Windows-1252.
-pub const WINDOWS_NOTE: &str =
-    "not UTF-8, so read as Windows-1252; if letters look wrong, save the file as UTF-8";
+/// The warning for text whose encoding had to be guessed.
+pub const GUESSED_ENCODING_NOTE: &str =
+    "not UTF-8, so its encoding was guessed; if letters look wrong, save the file as UTF-8";
 
-/// The characters for bytes 0x80 to 0x9f in Windows-1252. All other bytes map to the same code
-/// point.
-const WINDOWS: [char; 32] = [
-    '€', '\u{81}', '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', '\u{8d}', 'Ž', '\u{8f}',
-    '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',
-];
-
-/// Decodes text to UTF-8 like [`utf8_noting`], but doesn't report whether the input was
-/// Windows-1252.
+/// Decodes text to UTF-8 like [`utf8_noting`], but doesn't report a guess.
 pub fn utf8(input: impl Read + Send + 'static) -> Result<Text> {
     utf8_noting(input, || {})
 }
 
-/// Decodes text to UTF-8. This strips a byte-order mark and converts UTF-16 and Windows-1252.
-/// `on_windows` is called once if Windows-1252 is detected. Other encodings pass through unchanged,
-/// so that the parser can report the line that isn't UTF-8.
+/// Decodes text to UTF-8. This strips a byte-order mark, and converts UTF-16 and legacy encodings such
+/// as Windows-1250. `on_guess` is called once if the text has one of those. Damaged UTF-8 passes through
+/// unchanged, so that the parser can report its line.
 pub fn utf8_noting(
     input: impl Read + Send + 'static,
-    on_windows: impl FnOnce() + Send + 'static,
+    on_guess: impl FnOnce() + Send + 'static,
 ) -> Result<Text> {
+    decode(input, LegacyEncoding::Detected, on_guess)
+}
+
+pub(crate) fn decode(
+    input: impl Read + Send + 'static,
+    legacy: LegacyEncoding,
+    on_guess: impl FnOnce() + Send + 'static,
+) -> Result<Text> {
+    let input = unicode(input)?;
+    if legacy == LegacyEncoding::Refused {
+        return Ok(input);
+    }
     let converted = Converted {
-        input: unicode(input)?,
+        input,
+        legacy,
         cut: Vec::new(),
         ready: Cursor::default(),
-        on_windows: Some(Box::new(on_windows)),
+        decoder: None,
+        on_guess: Some(Box::new(on_guess)),
     };
     Ok(BufReader::with_capacity(BUFFER, Box::new(converted)))
 }
@@ -49,44 +65,46 @@ pub(crate) fn unicode(input: impl Read + Send + 'static) -> Result<Text> {
     let start = input.fill_buf()?;
     // Without a byte-order mark, detect UTF-16 by a zero in the first two bytes. Any first
     // character below U+0100, such as an ASCII letter, has a zero byte in UTF-16.
-    let (mark, unit): (usize, fn([u8; 2]) -> u16) = match start {
-        [0xef, 0xbb, 0xbf, ..] => {
-            input.consume(3);
-            return Ok(input);
-        }
-        [0xff, 0xfe, ..] => (2, u16::from_le_bytes),
-        [0xfe, 0xff, ..] => (2, u16::from_be_bytes),
-        [first, 0, ..] if *first != 0 => (0, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => (0, u16::from_be_bytes),
-        _ => return Ok(input),
-    };
+    let (encoding, mark) = Encoding::for_bom(start).unwrap_or(match start {
+        [1..=u8::MAX, 0, ..] => (UTF_16LE, 0),
+        [0, 1..=u8::MAX, ..] => (UTF_16BE, 0),
+        _ => (UTF_8, 0),
+    });
     input.consume(mark);
+    if encoding == UTF_8 {
+        return Ok(input);
+    }
+
     let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;
-    let units = bytes.as_chunks().0.iter().copied().map(unit);
-    let text: std::result::Result<String, _> = char::decode_utf16(units).collect();
-    let text = text.map_err(|_| {
-        Error::new(
-            ErrorKind::InvalidData,
-            "the file starts like UTF-16 but has invalid characters; save it as UTF-8",
-        )
-    })?;
+    // Appending a line break with `echo` leaves half a code unit.
+    let whole = bytes.as_chunks::<2>().0.as_flattened();
+    let text = encoding.decode_without_bom_handling_and_without_replacement(whole);
+    let text = text
+        .ok_or_else(|| invalid_characters(encoding))?
+        .into_owned();
     Ok(BufReader::with_capacity(
         BUFFER,
-        Box::new(Cursor::new(text.into_bytes())),
+        Box::new(Cursor::new(text)),
     ))
 }
 
-/// A reader that converts Windows-1252 to UTF-8 block by block, and passes UTF-8 through.
+fn invalid_characters(encoding: &'static Encoding) -> Error {
+    let name = encoding.name();
+    let message =
+        format!("the file starts like {name} but has invalid characters; save it as UTF-8");
+    Error::new(ErrorKind::InvalidData, message)
+}
+
+/// A reader that passes UTF-8 through, and converts all blocks from the first one that has a legacy encoding.
 struct Converted {
     input: Text,
-    /// The bytes of an incomplete character at the end of the previous block.
+    legacy: LegacyEncoding,
+    /// The bytes of an incomplete UTF-8 character at the end of the previous block.
     cut: Vec<u8>,
-    /// The converted block.
     ready: Cursor<Vec<u8>>,
-    /// The callback to run when Windows-1252 is first detected. Afterwards this field is `None`,
-    /// and all later blocks are decoded as Windows-1252.
-    on_windows: Option<Box<dyn FnOnce() + Send>>,
+    decoder: Option<Decoder>,
+    on_guess: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl Read for Converted {
@@ -96,57 +114,125 @@ impl Read for Converted {
             if read > 0 || out.is_empty() {
                 return Ok(read);
             }
-            let mut block = std::mem::take(&mut self.cut);
-            let more = self.input.fill_buf()?;
-            let length = more.len();
-            block.extend_from_slice(more);
-            self.input.consume(length);
-            if length == 0 && block.is_empty() {
+            let Some(block) = self.next_block()? else {
                 return Ok(0);
-            }
-            if length > 0 && std::str::from_utf8(&block).is_err() {
-                let end = block.utf8_chunks().last();
-                let end = end.map_or(0, |chunk| chunk.invalid().len());
-                self.cut = block.split_off(block.len() - end);
-            }
-            // An incomplete UTF-8 character at the end of the input doesn't mean that the input is
-            // Windows-1252.
-            if self.on_windows.is_none() || length > 0 && is_windows(&block) {
-                block = from_windows(&block).into_bytes();
-                if let Some(on_windows) = self.on_windows.take() {
-                    on_windows();
-                }
-            }
+            };
             self.ready = Cursor::new(block);
         }
     }
 }
 
-fn from_windows(block: &[u8]) -> String {
-    let read = |byte: &u8| match byte {
-        0x80..=0x9f => WINDOWS[usize::from(byte - 0x80)],
-        byte => char::from(*byte),
-    };
-    block.iter().map(read).collect()
+impl Converted {
+    fn next_block(&mut self) -> Result<Option<Vec<u8>>> {
+        let mut block = std::mem::take(&mut self.cut);
+        let more = self.input.fill_buf()?;
+        let length = more.len();
+        block.extend_from_slice(more);
+        self.input.consume(length);
+        if length == 0 {
+            if let Some(mut decoder) = self.decoder.take() {
+                let (result, _, _) =
+                    decoder.decode_to_utf8_without_replacement(&[], &mut [0; 8], true);
+                if result != DecoderResult::InputEmpty {
+                    return Err(invalid_characters(decoder.encoding()));
+                }
+            }
+            // An incomplete UTF-8 character at the end of the input is no sign of another encoding.
+            return Ok((!block.is_empty()).then_some(block));
+        }
+
+        if self.decoder.is_none() && is_legacy(&block) {
+            // A few letters say little about their encoding, so the guess also gets the text after them.
+            let mut ahead = self.input.by_ref().take(BUFFER as u64);
+            ahead.read_to_end(&mut block)?;
+            self.begin_decoding(&block);
+        }
+        if let Some(decoder) = &mut self.decoder {
+            return Ok(Some(convert(decoder, &block)?.into_bytes()));
+        }
+
+        self.cut = block.split_off(block.len() - invalid_end(&block));
+        Ok(Some(block))
+    }
+
+    fn begin_decoding(&mut self, block: &[u8]) {
+        let encoding = if self.legacy == LegacyEncoding::Detected {
+            guess(block)
+        } else {
+            WINDOWS_1252
+        };
+
+        // The detector also has a guess for binary files, and for encodings that it doesn't know.
+        let is_unused = |c: char| c == '\0' || ('\u{80}'..'\u{a0}').contains(&c);
+        let trial = convert(&mut encoding.new_decoder_without_bom_handling(), block);
+        if !trial.is_ok_and(|text| !text.contains(is_unused)) {
+            return;
+        }
+        self.decoder = Some(encoding.new_decoder_without_bom_handling());
+        if let Some(on_guess) = self.on_guess.take() {
+            on_guess();
+        }
+    }
 }
 
-/// Returns whether a block looks like Windows-1252, rather than corrupt UTF-8 or another encoding.
-fn is_windows(block: &[u8]) -> bool {
+/// The detector reads a symbol as a letter if it can, such as `£` as the `Ł` of Windows-1250. So it gets
+/// only the words that have a letter in Windows-1252 too, or else the hint that the text is Western.
+fn guess(block: &[u8]) -> &'static Encoding {
+    if !is_telling(block) {
+        return WINDOWS_1252;
+    }
+
+    let is_letter = |byte: &u8| *byte >= 0xc0 && char::from(*byte).is_alphabetic();
+    // No encoding has one of these separators inside a character.
+    let words = block.split_inclusive(|byte| *byte < b'0');
+    let words = Vec::from_iter(words.filter(|word| word.iter().any(is_letter))).concat();
+
+    let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
+    if !is_telling(&words) {
+        detector.feed(block, false);
+        return detector.guess(Some(b"uk"), Utf8Detection::Deny);
+    }
+    detector.feed(&words, false);
+    detector.guess(None, Utf8Detection::Deny)
+}
+
+fn is_telling(text: &[u8]) -> bool {
+    let letters = BTreeSet::from_iter(text.iter().filter(|byte| !byte.is_ascii()));
+    letters.len() >= MIN_TELLING_LETTERS
+}
+
+fn convert(decoder: &mut Decoder, block: &[u8]) -> Result<String> {
+    let capacity = decoder.max_utf8_buffer_length_without_replacement(block.len());
+    let mut text = String::with_capacity(capacity.ok_or(ErrorKind::OutOfMemory)?);
+    match decoder.decode_to_string_without_replacement(block, &mut text, false) {
+        (DecoderResult::InputEmpty, _) => Ok(text),
+        _ => Err(invalid_characters(decoder.encoding())),
+    }
+}
+
+/// Returns the length of the bytes at the end of a block that the next block may complete to a character.
+fn invalid_end(block: &[u8]) -> usize {
+    if std::str::from_utf8(block).is_ok() {
+        return 0;
+    }
+    block
+        .utf8_chunks()
+        .last()
+        .map_or(0, |chunk| chunk.invalid().len())
+}
+
+/// Returns whether a block has another encoding than UTF-8. A few damaged characters among many valid
+/// ones don't count, because converting would garble all the others.
+fn is_legacy(block: &[u8]) -> bool {
     if std::str::from_utf8(block).is_ok() {
         return false;
     }
-    let (mut invalid, mut utf8) = (0, 0);
-    for chunk in block.utf8_chunks() {
+    let (mut invalid, mut valid) = (0, 0);
+    for chunk in block[..block.len() - invalid_end(block)].utf8_chunks() {
         invalid += chunk.invalid().len();
-        utf8 += chunk.valid().chars().filter(|c| !c.is_ascii()).count();
+        valid += chunk.valid().chars().filter(|c| !c.is_ascii()).count();
     }
-    // Western European languages rarely have three consecutive non-ASCII letters, unlike Cyrillic
-    // or Chinese text.
-    let runs = block.split(u8::is_ascii).map(<[u8]>::len);
-    let (long, short): (Vec<usize>, Vec<usize>) = runs.partition(|run| *run > 2);
-    let is_western = long.iter().sum::<usize>() <= short.iter().sum();
-    let is_unused = |c: char| c == '\0' || ('\u{80}'..'\u{a0}').contains(&c);
-    invalid > utf8 && is_western && !from_windows(block).contains(is_unused)
+    invalid > valid
 }
 
 /// Validates a line or cell as UTF-8. The error names the first invalid byte.
@@ -189,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_1252_is_read_and_noted_and_other_encodings_are_left_to_be_refused() {
+    fn a_legacy_encoding_is_read_and_noted_and_damaged_text_is_left_to_be_refused() {
         let (sender, receiver) = std::sync::mpsc::channel();
         // The last byte of the first chunk and the first byte of the second would form valid UTF-8.
         let parts = [&b"caf\xe9, \x80 5, \x84Spa\xdf"[..], b"\x93\n"];
@@ -201,11 +287,99 @@ mod tests {
         assert_eq!(receiver.iter().count(), 1);
 
         let damaged = b"caf\xc3\xa9, na\xc3\xafve, caf\xc3";
-        let russian = b"Please answer in: \xcf\xf0\xe8\xe2\xe5\xf2";
         let dos = b"B\x81ro";
-        for unknown in [&damaged[..], russian, dos, b"PK\0\xff"] {
+        for unknown in [&damaged[..], dos, b"PK\0\xff"] {
             assert_eq!(read_bytes(unknown), unknown, "{unknown:?}");
         }
+    }
+
+    #[test]
+    fn files_are_read_in_the_encoding_that_their_programs_have_saved() {
+        let mut misses = Vec::new();
+        for (label, text) in [
+            ("windows-1250", "Kolik je hodin? Příliš žluťoučký kůň úpěl."),
+            (
+                "windows-1250",
+                "Czy mogę zapłacić kartą? Dziękuję, proszę pana.",
+            ),
+            (
+                "windows-1250",
+                "Koľko to stojí? Ďakujem veľmi pekne za odpoveď.",
+            ),
+            ("shift_jis", "ラーメンのテスト、カタカナ"),
+            ("windows-1252", "naïve"),
+            ("windows-1252", "Ø 5 mm"),
+            (
+                "windows-1252",
+                "£5, £6, £7 or £8 at Zoë’s café in São Paulo, señor",
+            ),
+            (
+                "iso-8859-2",
+                "Gdzie jest najbliższy sklep? Chciałbym kupić książkę.",
+            ),
+            ("windows-1251", "Сколько будет два плюс два?"),
+            ("windows-1253", "Πόσο κάνει δύο και δύο;"),
+            (
+                "windows-1254",
+                "Bugün hava nasıl? Teşekkür ederim, sağ olun.",
+            ),
+            ("shift_jis", "今日はいい天気ですね。"),
+            ("gbk", "今天天气怎么样？我们去公园吧。"),
+            ("euc-kr", "오늘 날씨가 어떻습니까?"),
+            ("windows-1252", "Größe für Müller?"),
+            ("windows-1252", "Où est la crème brûlée?"),
+            ("windows-1252", "¿Cuántos años tiene el niño?"),
+            ("windows-1252", "Não há informações."),
+            ("windows-1252", "Hvor er blåbærsyltetøyet?"),
+            ("windows-1252", "Perché è così?"),
+            ("windows-1252", "It’s “fine” – isn’t it…"),
+            ("windows-1252", "It costs £5."),
+            ("windows-1252", "It costs 5 €."),
+            ("windows-1252", "Add ½ cup at 20 °C."),
+            ("windows-1252", "The area is 5 m², ±1."),
+            ("windows-1252", "A naïve café."),
+            ("windows-1252", "10 µg, 3 × 4, ¥500"),
+        ] {
+            let file = format!("question,answer\n{text},1\n");
+            let (bytes, _, is_lossy) = Encoding::for_label(label.as_bytes()).unwrap().encode(&file);
+            assert!(!is_lossy, "{text}");
+            let found = String::from_utf8_lossy(&read_bytes(&bytes)).into_owned();
+            if found != file {
+                misses.push(found);
+            }
+        }
+        assert!(misses.is_empty(), "{misses:#?}");
+    }
+
+    #[test]
+    fn the_guess_sees_beyond_the_block_of_the_first_letter_and_characters_may_span_blocks() {
+        let czech = format!("{}é\nPříliš žluťoučký kůň\n", "a".repeat(BUFFER - 2));
+        let japanese = format!("a{}", "今日はいい天気ですね。".repeat(BUFFER / 8));
+        for (encoding, text) in [
+            (encoding_rs::WINDOWS_1250, czech),
+            (encoding_rs::SHIFT_JIS, japanese),
+        ] {
+            assert!(
+                read(&encoding.encode(&text).0).unwrap() == text,
+                "{}",
+                encoding.name()
+            );
+        }
+    }
+
+    #[test]
+    fn a_stored_run_keeps_windows_1252() {
+        let czech = encoding_rs::WINDOWS_1250.encode("Příliš žlutý kůň\n").0;
+        let options = crate::legacy::RELEASE_5ABD0F2F;
+        let input = decode(
+            Cursor::new(czech.into_owned()),
+            options.legacy_encoding,
+            || {},
+        );
+        assert_eq!(
+            std::io::read_to_string(input.unwrap()).unwrap(),
+            "Pøíliš žlutý kùò\n"
+        );
     }
 
     #[test]

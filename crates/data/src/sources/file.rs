@@ -6,7 +6,6 @@ use std::{
     fs::File,
     io::{BufRead as _, BufReader, Cursor, ErrorKind, Read},
     path::{Path, PathBuf},
-    sync::atomic::Ordering,
 };
 
 use encoding_rs::Encoding;
@@ -25,7 +24,7 @@ use crate::{
         parallel, parquet,
         reading::FileReading,
         separated,
-        text::{Text, unicode, utf8_noting},
+        text::{Text, unicode},
         workbook, xml,
     },
     rows::Rows,
@@ -178,11 +177,7 @@ fn open_text(path: &Path, name: &str, how: &FileReading) -> std::io::Result<Text
             return decode_as_declared(file, declared);
         }
     }
-    if !how.options.windows_1252 {
-        return unicode(file);
-    }
-    let is_windows = how.is_windows.clone();
-    utf8_noting(file, move || is_windows.store(true, Ordering::Relaxed))
+    how.decode(file)
 }
 
 /// Decodes a whole document. Valid UTF-8 is kept, because converted files often still declare their

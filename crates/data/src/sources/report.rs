@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
 
-use crate::{BadRow, formats::text::WINDOWS_NOTE};
+use crate::{BadRow, formats::text::GUESSED_ENCODING_NOTE};
 
 /// Row counts for all sources.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -43,7 +43,7 @@ pub struct SourceReport {
     pub without_choices: usize,
     /// Whether the reference answers use a decimal comma, as in `3,14`.
     pub decimal_comma: bool,
-    /// Whether the text was decoded as Windows-1252 because it isn't UTF-8.
+    /// Whether the text has a legacy encoding, such as Windows-1252, instead of UTF-8.
     pub is_windows: bool,
     /// The fraction of prompts that are sampled from this source, if sources have weights.
     pub share: Option<f64>,
@@ -248,7 +248,7 @@ impl DataReport {
             }
         }
         for source in self.all().filter(|source| source.is_windows) {
-            summary += &format!("\n{}: {WINDOWS_NOTE}", source.source);
+            summary += &format!("\n{}: {GUESSED_ENCODING_NOTE}", source.source);
         }
         summary
     }

@@ -145,7 +145,7 @@ fn stream_rows(
     let labels = std::mem::take(&mut reader.labels);
     let mut report = reader.finish(bad_rows, &fields)?;
     report.warnings.extend(unread_shards_warning(&files));
-    report.is_windows = how.is_windows.load(Ordering::Relaxed);
+    report.is_windows = how.has_legacy_encoding.load(Ordering::Relaxed);
     report.decimal_comma = format.comma == CommaStyle::Decimal;
     report.asked_with = format.parts.prompt_fields();
     if !files.is_empty() && !format.is_task && !format.is_tokenized {
