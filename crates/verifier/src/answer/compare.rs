@@ -2,7 +2,7 @@
 
 use num_traits::{One, Signed};
 
-use super::{datetime::Clock, layout::same_parts, read::ParsedAnswer, rules, text};
+use super::{datetime::Clock, layout::same_parts, nouns, read::ParsedAnswer, rules, text};
 use crate::{
     math::{
         equal::{CompareError, Comparison, equal, shape, try_any},
@@ -80,6 +80,9 @@ pub(super) fn same(
     let (Some(ours), Some(theirs)) = (&reference.tree, &answer.tree) else {
         return Ok(reference.tree.is_none() && same_words(reference, answer, ordered));
     };
+    if nouns::differ(reference, answer, question) {
+        return Ok(false);
+    }
     let settled = final_expression(ours, theirs, fuel)?;
     if is_plain(ours) && is_work(settled, answer, question) {
         return Ok(false);

@@ -6,7 +6,7 @@
 //!   there.**
 //! - `accents` allows names without their accents.
 //! - `find` extracts the answer, with `sentence` for words, `figure` for numbers and `layout` for
-//!   structured answers. `read` parses it, and `compare` compares it.
+//!   structured answers. `read` parses it, and `compare` compares it, with `nouns` for what it counts.
 //! - `question` uses the labels and context in the question, and `code` compares SQL and shell
 //!   commands.
 //! - `text`, `formula`, `numerals` and `datetime` are helpers for normalization and parsing.
@@ -20,6 +20,7 @@ mod figure;
 mod find;
 mod formula;
 mod layout;
+mod nouns;
 mod numerals;
 mod question;
 mod rating;
