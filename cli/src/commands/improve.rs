@@ -57,6 +57,11 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         improve(args, &open()?).await?
     };
 
+    let config = open()?.config().clone();
+    if let Err(error) = tina_run_store::save_idle_run(&config, &folder).await {
+        eprintln!("warning: the improvement and the corrections are only on this machine: {error}");
+    }
+
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {

@@ -363,6 +363,18 @@ impl Store {
         self.folder.clone().join("run.json")
     }
 
+    /// Downloads one small file of a snapshot. Returns `None` if the snapshot lacks it.
+    pub async fn read_file(&self, state: &Manifest, path: &str) -> Result<Option<Vec<u8>>> {
+        let Some(file) = state.files.iter().find(|file| file.path == path) else {
+            return Ok(None);
+        };
+        let mut content = Vec::new();
+        for part in &file.parts {
+            content.extend_from_slice(&self.fetch(part, file.size as usize).await?);
+        }
+        Ok(Some(content))
+    }
+
     /// Restores a snapshot into `folder`, replacing its contents. After an error the folder may be
     /// incomplete.
     pub async fn restore(&self, state: &Manifest, folder: &Path) -> Result<()> {

@@ -78,6 +78,10 @@ impl SnapshotWriter {
         }
     }
 
+    pub fn has_saved(&self) -> bool {
+        self.has_saved
+    }
+
     /// Saves `folder` as the snapshot of `run_id` after `step`. The folder must not change
     /// meanwhile. Only new blobs are uploaded, and blobs that the snapshot doesn't refer to are
     /// deleted afterwards.

@@ -4,8 +4,10 @@
 //! 1. [`restore()`] downloads a run that is about to be resumed or forked, if the store is ahead.
 //! 2. [`claim()`] checks that a starting run may write to its location.
 //! 3. [`StoreUploader`] uploads a `snapshot` after each step, while training continues.
+//! 4. [`save_idle_run`] uploads what has changed while no run was training, such as its `corrections`.
 
 mod claim;
+mod corrections;
 mod restore;
 mod snapshot;
 mod upload;
@@ -20,7 +22,7 @@ use tokio::task::JoinError;
 pub use self::{
     claim::{StoredRun, claim, note_overwritten_run},
     restore::restore,
-    upload::{StoreUploader, UploadTask},
+    upload::{StoreUploader, UploadTask, save_idle_run},
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +33,10 @@ pub enum RunStoreError {
          the local directory elsewhere"
     )]
     OtherRun { store: String, folder: PathBuf },
+    #[error(
+        "{store} has a newer state of the run; `tina up --resume` downloads it, and keeps the corrections"
+    )]
+    Outdated { store: String },
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]

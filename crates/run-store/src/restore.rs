@@ -5,12 +5,12 @@ use std::{fs, io, path::Path};
 use tina_config::RunConfig;
 use tina_remote_store::{Manifest, StoreError};
 use tina_run::{
-    folder::{ADAPTERS, CORRECTIONS_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder, lock},
+    folder::{ADAPTERS, FolderError, JOURNAL_FILE, LOCK, LockHolder, lock},
     improvement::{current_improvement, is_improvement},
     journal::JournalReader,
 };
 
-use crate::{RunStoreError, claim::overwritten_id, open};
+use crate::{RunStoreError, claim::overwritten_id, corrections, open};
 
 /// Restores the run from `run.store` if the store is ahead of the run directory or the directory is
 /// missing. An outdated directory is kept under another name. `notify` receives messages for the
@@ -72,7 +72,11 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Ru
 /// Compares a stored run with the same steps in `folder`. Returns whether the store uses an adapter
 /// of `tina improve` that the folder lacks. If they only differ in which adapter they use, either
 /// may be the newer one, so the folder wins and the user is told.
-fn has_unknown_improvement(stored: &Manifest, folder: &Path, notify: impl Fn(&str)) -> bool {
+pub(crate) fn has_unknown_improvement(
+    stored: &Manifest,
+    folder: &Path,
+    notify: impl Fn(&str),
+) -> bool {
     let adapters = folder.join(ADAPTERS);
     let best = stored.link(&format!("{ADAPTERS}/best"));
     let there = best.filter(|name| is_improvement(name));
@@ -97,17 +101,11 @@ fn install_restored(
     name: &str,
     notify: impl Fn(&str),
 ) -> io::Result<()> {
+    corrections::carry_over(folder, restored)?;
     let _ = fs::remove_file(folder.join(LOCK));
     if folder.exists() && fs::remove_dir(folder).is_err() {
         let mut names = (1..).map(|n| folder.with_file_name(format!("{name}.older-{n}")));
         let older = names.find(|older| !older.exists()).unwrap_or_default();
-        // The store has no corrections, and they are the user's data.
-        if folder.join(CORRECTIONS_FILE).exists() {
-            fs::copy(
-                folder.join(CORRECTIONS_FILE),
-                restored.join(CORRECTIONS_FILE),
-            )?;
-        }
         fs::rename(folder, &older)?;
         notify(&format!(
             "the previous folder was moved to {}",

@@ -11,7 +11,7 @@ use tina_run::{
     journal,
 };
 
-use crate::RunStoreError;
+use crate::{RunStoreError, corrections};
 
 /// Takes an immutable snapshot of the run directory, made of hard links and a copy of the journal.
 /// Returns the number of steps in the snapshot.
@@ -29,6 +29,7 @@ fn link_run_files(folder: &Path, stage: &Path) -> io::Result<()> {
     for part in [CHECKPOINTS, ADAPTERS, TENSORBOARD, PASS_RATES] {
         link_all(&folder.join(part), &stage.join(part))?;
     }
+    corrections::add_to_snapshot(folder, stage)?;
     for file in [CONFIG_FILE, TOKENIZER_FILE, DATASET_SUMMARY_FILE] {
         link(&folder.join(file), &stage.join(file))?;
     }

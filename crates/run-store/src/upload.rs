@@ -1,12 +1,13 @@
 //! The background task that uploads snapshots while training continues. Anything recorded during an
 //! upload goes into the next snapshot.
 
-use std::{collections::BTreeSet, ffi::OsString, fs, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ffi::OsString, fs, io, path::Path, sync::Arc, time::Duration};
 
-use tina_base::threads;
-use tina_remote_store::{SnapshotWriter, StoreError};
+use tina_base::{host, threads};
+use tina_config::RunConfig;
+use tina_remote_store::{PreviousSnapshot, SnapshotWriter, StoreError};
 use tina_run::{
-    folder::{CHECKPOINTS, STAGING},
+    folder::{CHECKPOINTS, CORRECTIONS_FILE, FolderError, JOURNAL_FILE, STAGING},
     journal::{Journal, JournalReader},
 };
 use tokio::{
@@ -16,7 +17,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{RunStoreError, claim::forget_overwritten_run, snapshot::take_snapshot};
+use crate::{
+    RunStoreError, claim::forget_overwritten_run, corrections, open,
+    restore::has_unknown_improvement, snapshot::take_snapshot,
+};
 
 /// The delay before a failed upload is retried, and the maximum pause between two uploads.
 const RETRY: Duration = Duration::from_secs(30);
@@ -138,13 +142,7 @@ impl UploadTask {
             return Ok(());
         }
 
-        let folder = self.folder.clone();
-        let stage = self.folder.join(STAGING);
-        let place = stage.clone();
-        let steps = threads::run_blocking(move || take_snapshot(&folder, &place)).await??;
-        let saved = self.saver.save(&stage, &self.run_id, steps).await;
-        let _ = fs::remove_dir_all(&stage); // The next snapshot retries the cleanup.
-        saved?;
+        save_snapshot(&mut self.saver, &self.folder, &self.run_id).await?;
         if self.saver.overwritten_run.take().is_some() {
             forget_overwritten_run(&self.folder);
         }
@@ -162,6 +160,64 @@ impl UploadTask {
         let stored = self.saver.store.latest().await?;
         Ok(stored.is_some_and(|stored| stored.run_id != self.run_id && stored.step > 0))
     }
+}
+
+/// Uploads a run that isn't training, if `config` has a store. The caller must hold the lock of `folder`.
+///
+/// # Errors
+/// Fails if the store is unreachable, or has another run or a newer state of this one.
+pub async fn save_idle_run(config: &RunConfig, folder: &Path) -> Result<(), RunStoreError> {
+    let Some(store) = open(config)? else {
+        return Ok(());
+    };
+    let (run_id, steps) = match JournalReader::open(&folder.join(JOURNAL_FILE))? {
+        Some(journal) => (journal.run_id()?, journal.steps_done()?),
+        None => return Ok(()),
+    };
+
+    let stored = store.latest().await?;
+    if let Some(stored) = &stored {
+        let store = store.place().to_owned();
+        if stored.run_id != run_id {
+            let folder = folder.to_owned();
+            return Err(RunStoreError::OtherRun { store, folder });
+        }
+        if stored.step > steps
+            || stored.step == steps && has_unknown_improvement(stored, folder, |_| ())
+        {
+            return Err(RunStoreError::Outdated { store });
+        }
+    }
+
+    let writer = format!("{} (process {})", host::address(), std::process::id());
+    let mut saver = SnapshotWriter::new(Arc::new(store), writer, PreviousSnapshot::from(&stored));
+    save_snapshot(&mut saver, folder, &run_id).await
+}
+
+async fn save_snapshot(
+    saver: &mut SnapshotWriter,
+    folder: &Path,
+    run_id: &str,
+) -> Result<(), RunStoreError> {
+    let in_folder = |error: io::Error| FolderError::file(folder, &error);
+    // After the first snapshot, no other machine can save without ending this run.
+    if !saver.has_saved()
+        && let Some(state) = saver.store.latest().await?
+        && state.run_id == run_id
+        && let Some(stored) = saver.store.read_file(&state, CORRECTIONS_FILE).await?
+    {
+        corrections::take_stored(folder, &stored).map_err(in_folder)?;
+    }
+
+    let stage = folder.join(STAGING);
+    let (from, to) = (folder.to_owned(), stage.clone());
+    let steps = threads::run_blocking(move || take_snapshot(&from, &to)).await??;
+    let saved = match saver.save(&stage, run_id, steps).await {
+        Ok(()) => corrections::mark_stored(folder, &stage).map_err(|error| in_folder(error).into()),
+        Err(error) => Err(error.into()),
+    };
+    let _ = fs::remove_dir_all(&stage); // The next snapshot retries the cleanup.
+    saved
 }
 
 fn checkpoint_names(folder: &Path) -> BTreeSet<OsString> {

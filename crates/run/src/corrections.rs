@@ -1,11 +1,27 @@
 //! Decides which rows of a run's corrections file are in effect, since a later row may replace an
 //! earlier one.
 
-use std::{collections::HashMap, fs, path::Path};
+use std::{
+    collections::HashMap,
+    fs::{self, File},
+    io,
+    path::Path,
+};
 
 use serde_json::{Value, json};
 
 use crate::folder::CORRECTIONS_FILE;
+
+/// The file that is locked during an edit, since several servers may serve one run. The corrections
+/// file itself can't be locked, because an edit may replace it.
+const EDIT_LOCK: &str = ".corrections.lock";
+
+/// Keeps other processes from editing the corrections file at `path`, until the result is dropped.
+pub fn lock_corrections(path: &Path) -> io::Result<File> {
+    let file = File::create(path.with_file_name(EDIT_LOCK))?;
+    file.lock()?;
+    Ok(file)
+}
 
 /// What a row of the corrections file says about one input.
 #[derive(Clone, Debug)]

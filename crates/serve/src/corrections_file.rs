@@ -11,15 +11,11 @@ use tina_base::{
     digest::{hex, sha256},
 };
 use tina_run::{
-    corrections::{Verdict, rows_in_effect},
+    corrections::{Verdict, lock_corrections, rows_in_effect},
     folder::CORRECTIONS_FILE,
 };
 
 use crate::corrections::{Correction, CorrectionError, CorrectionFormat, CorrectionRow};
-
-/// The file that is locked during an edit, since several servers may serve one run. The corrections
-/// file itself can't be locked, because an edit may replace it.
-const EDIT_LOCK: &str = ".corrections.lock";
 
 /// A row that no later row replaces.
 #[derive(Debug)]
@@ -90,7 +86,7 @@ impl<'a> CorrectionsFile<'a> {
 
     /// Appends a row.
     pub(crate) fn add(&self, line: &str) -> io::Result<()> {
-        let _lock = self.lock()?;
+        let _lock = lock_corrections(&self.path)?;
         // An editor may have saved the file in another encoding than the new row's.
         let text = self.text()?;
         if fs::read(&self.path).is_ok_and(|bytes| bytes != text.as_bytes()) {
@@ -102,7 +98,7 @@ impl<'a> CorrectionsFile<'a> {
     /// Deletes a correction, and returns whether there was one with this id. The rows that it has
     /// replaced go too, because they would otherwise take effect again.
     pub(crate) fn delete(&self, id: &str) -> io::Result<bool> {
-        let _lock = self.lock()?;
+        let _lock = lock_corrections(&self.path)?;
         let text = self.text()?;
         let Some(entry) = self.parse(&text).into_iter().find(|entry| entry.id == id) else {
             return Ok(false);
@@ -159,12 +155,6 @@ impl<'a> CorrectionsFile<'a> {
     fn replace(&self, text: &str) -> io::Result<()> {
         // If the file is a symbolic link, the link is kept and its target is replaced.
         replace_file(&self.path.canonicalize()?, text)
-    }
-
-    fn lock(&self) -> io::Result<File> {
-        let file = File::create(self.path.with_file_name(EDIT_LOCK))?;
-        file.lock()?;
-        Ok(file)
     }
 }
 

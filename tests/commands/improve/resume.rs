@@ -119,6 +119,37 @@ fn a_folder_without_the_improvement_of_the_store_does_not_replace_it() {
 }
 
 #[test]
+fn corrections_and_their_improvement_survive_the_loss_of_the_machine() {
+    let bench = Bench::new();
+    fs::create_dir(bench.path("store")).unwrap();
+    let store = format!("run.store={}", bench.path("store").display());
+    let bench = train(bench, &["--set", &store]);
+    let path = bench.path("runs/run/corrections.jsonl");
+    let resume = || {
+        up(&bench, &["--resume", "--set", &store]).summary();
+        fs::read_to_string(&path).unwrap()
+    };
+    bench.copy("runs/run", "other-machine");
+    teach(&bench, "b");
+    let taught = fs::read_to_string(&path).unwrap();
+
+    fs::remove_dir_all(bench.path("runs/run")).unwrap();
+    assert_eq!(resume(), taught);
+    assert_eq!(links(&bench), ["improved-1", "improved-1"]);
+
+    // An outdated folder adds its own row, and a deleted row doesn't come back.
+    fs::remove_dir_all(bench.path("runs/run")).unwrap();
+    fs::rename(bench.path("other-machine"), bench.path("runs/run")).unwrap();
+    let own = format!("{}\n", json!({"question": "new", "answer": "c"}));
+    fs::write(&path, &own).unwrap();
+    assert_eq!(resume(), format!("{}\n{own}", taught.trim()));
+    fs::write(&path, &own).unwrap();
+    assert_eq!(resume(), own);
+    fs::remove_dir_all(bench.path("runs/run")).unwrap();
+    assert_eq!(resume(), own);
+}
+
+#[test]
 fn a_dataset_that_has_moved_is_reported_with_the_remedy() {
     let bench = trained();
     write_corrections(&bench, &[json!({"question": OTHER, "answer": "b"})]);
