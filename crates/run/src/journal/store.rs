@@ -10,6 +10,11 @@ use super::{
     write::{apply, delete_rounds, set_meta},
 };
 
+/// On a network file system a commit waits for all readers. A fork reads for as long as it takes to copy
+/// the journal, which must delay its parent, but not end it.
+const SHARED_PATIENCE: Duration = Duration::from_hours(6);
+const LOCAL_PATIENCE: Duration = Duration::from_secs(5);
+
 /// A journal that is open for writing.
 pub(super) struct JournalWriter(JournalReader);
 
@@ -94,12 +99,11 @@ impl JournalWriter {
         // A write-ahead log needs shared memory, so it only works on one machine. Without it, the
         // writer has to wait for readers.
         let (log, synchronous, patience) = if shared {
-            ("TRUNCATE", "FULL", 60)
+            ("TRUNCATE", "FULL", SHARED_PATIENCE)
         } else {
-            ("WAL", "NORMAL", 5)
+            ("WAL", "NORMAL", LOCAL_PATIENCE)
         };
-        db.busy_timeout(Duration::from_secs(patience))
-            .map_err(fail)?;
+        db.busy_timeout(patience).map_err(fail)?;
         db.pragma_update(None, "journal_mode", log).map_err(fail)?;
         db.pragma_update(None, "synchronous", synchronous)
             .map_err(fail)?;
@@ -153,5 +157,33 @@ impl JournalWriter {
             delete_rounds(write, first)?;
             set_meta(write, "problems", digest)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn on_a_network_file_system_a_commit_outwaits_the_copy_of_a_fork() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("run.db");
+        drop(JournalWriter::create(&path, "run-1", "", "").unwrap());
+        let mut writer = JournalWriter::connect(&path, true).unwrap();
+        let milliseconds: u32 = writer.value("PRAGMA busy_timeout").unwrap();
+        assert!(milliseconds >= 3_600_000, "{milliseconds}");
+
+        let reader = JournalReader::open(&path).unwrap().unwrap();
+        let write = [JournalWrite::ProgramDigests("new".to_owned())];
+        let committing = thread::spawn(move || writer.commit(&write));
+        reader.copy_to(&folder.path().join("fork.db")).unwrap();
+        assert!(!committing.is_finished());
+
+        drop(reader);
+        committing.join().unwrap().unwrap();
+        let reader = JournalReader::open(&path).unwrap().unwrap();
+        assert_eq!(reader.program_digests().unwrap(), "new");
     }
 }
