@@ -198,7 +198,6 @@ impl InputCompletion {
         };
         CompletionToScore {
             view,
-            program_text: &self.text,
             example_id: "",
             row: Some(&self.row),
             group: RoundId::eval(0).group(group as u32),

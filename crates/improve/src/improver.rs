@@ -16,7 +16,7 @@ use tina_reward::{
     calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
 };
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
-use tina_scoring::{CompletionToScore, DecodedCompletion, Scorer};
+use tina_scoring::{CompletionToScore, Scorer};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 
@@ -69,7 +69,7 @@ pub(crate) fn count_satisfied(answers: &[CheckedResponse]) -> usize {
 /// A completion from greedy decoding.
 struct GreedyCompletion {
     tokens: Vec<u32>,
-    decoded: DecodedCompletion,
+    text: String,
     is_truncated: bool,
 }
 
@@ -293,7 +293,7 @@ impl<'a> Improver<'a> {
                 .map(|((example, completion), number)| {
                     let view = CompletionView {
                         reply: ParsedReply::new(
-                            &completion.decoded.text,
+                            &completion.text,
                             &example.text,
                             self.format.text.tokenizer.reply_format(),
                             self.config.reasoning_mode(),
@@ -305,7 +305,6 @@ impl<'a> Improver<'a> {
                     };
                     CompletionToScore {
                         view,
-                        program_text: &completion.decoded.program_text,
                         example_id: &example.id,
                         row: example.row.as_deref(),
                         group: RoundId::eval(0).group(number),
@@ -336,7 +335,7 @@ impl<'a> Improver<'a> {
     }
 
     fn compare(&self, correction: &Correction, completion: &GreedyCompletion) -> CheckedResponse {
-        let text = completion.decoded.text.trim();
+        let text = completion.text.trim();
         let wanted = ExpectedCall::from_reference(&correction.answer);
         let format = self.format.text.tokenizer.reply_format();
         let reply = ParsedReply::new(
@@ -417,7 +416,7 @@ impl<'a> Improver<'a> {
         done.sort_by_key(|(id, _)| *id);
         let read = done.into_iter().map(|(_, completion)| {
             Ok(GreedyCompletion {
-                decoded: self.scorer.decode(&completion.tokens, &text.tokenizer)?,
+                text: self.scorer.decode(&completion.tokens, &text.tokenizer)?,
                 is_truncated: completion.finish_reason() == FinishReason::Length,
                 tokens: completion.tokens,
             })

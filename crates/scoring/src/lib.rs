@@ -32,9 +32,6 @@ pub use self::{
     error::ScoringError,
     judge::{JudgeError, JudgeRequestError},
     programs::{ProgramDigests, ProgramWatch},
-    scorer::{
-        CompletionToScore, Controls, DecodedCompletion, PromptedCompletion, RecordedGroup,
-        RewardTotal, Scorer,
-    },
+    scorer::{CompletionToScore, Controls, PromptedCompletion, RecordedGroup, RewardTotal, Scorer},
     test_check::{BrokenTests, TestCheck, TestCheckError, check_tests},
 };

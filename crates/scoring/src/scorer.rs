@@ -32,7 +32,7 @@ use tina_reward::TokenNeeds;
 pub(crate) use self::program::start_timeout;
 use self::{configured::ConfiguredReward, program::RewardProgram};
 pub use self::{
-    input::{CompletionToScore, DecodedCompletion},
+    input::CompletionToScore,
     rescore::RecordedGroup,
     retry::{Controls, PromptedCompletion},
     total::RewardTotal,

@@ -295,7 +295,6 @@ async fn leaving_out_a_tag_never_pays_in_a_recipe() {
                     truncated: false,
                     outcomes: Default::default(),
                 },
-                program_text: text,
                 example_id: "",
                 row: None,
                 group: RoundId::eval(0).group(0),

@@ -29,10 +29,10 @@ fn problem() -> Value {
 }
 
 #[test]
-fn built_in_rewards_see_special_think_tokens_and_programs_do_not() {
+fn built_in_rewards_and_programs_see_special_think_tokens() {
     let bench = Bench::new();
     let program = "def compute_score(data_source, solution_str, ground_truth, extra_info=None):\n    \
-                   return float('think>' not in solution_str)\n";
+                   return float('think>' in solution_str)\n";
     fs::write(bench.path("plain.py"), program).unwrap();
     let rewards = "reward = [{kind = 'accuracy'}, {kind = 'format', weight = 2.0}, \
                    {kind = 'python', path = 'plain.py', weight = 4.0}]";

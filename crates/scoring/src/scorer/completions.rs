@@ -20,7 +20,7 @@ use tina_reward::{
 };
 
 use super::{
-    CompletionToScore, DecodedCompletion, Scorer,
+    CompletionToScore, Scorer,
     input::{ScoringInput, plain_prompt},
 };
 use crate::ScoringError;
@@ -154,25 +154,15 @@ impl Scorer {
     }
 
     /// Decodes a completion with the special tokens that its rewards need.
-    pub fn decode(
-        &self,
-        tokens: &[u32],
-        tokenizer: &Tokenizer,
-    ) -> Result<DecodedCompletion, ModelError> {
+    pub fn decode(&self, tokens: &[u32], tokenizer: &Tokenizer) -> Result<String, ModelError> {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
         let tool_calls = rules.any(|rule| rule.verifier() == Some(Verifier::ToolCalls));
-        let with_tags = KeptMarkers {
+        // Without its tags, a thought would be joined to the answer.
+        let kept = KeptMarkers {
             reasoning: true,
             tool_calls,
         };
-        let without_tags = KeptMarkers {
-            reasoning: false,
-            tool_calls,
-        };
-        Ok(DecodedCompletion {
-            text: with_tags.decode(tokens, tokenizer)?,
-            program_text: without_tags.decode(tokens, tokenizer)?,
-        })
+        kept.decode(tokens, tokenizer)
     }
 
     /// Decodes a completion and applies the built-in rewards. Returns the input for external
@@ -183,19 +173,18 @@ impl Scorer {
         completion: &mut Completion,
         prompt: Option<&Prompt>,
     ) -> Option<ScoringInput> {
-        let DecodedCompletion { text, program_text } =
-            match self.decode(completion.tokens(), tokenizer) {
-                Ok(decoded) => decoded,
-                Err(error) => {
-                    let verdict = RewardScore::Unscored(error.to_string());
-                    completion.rewards = self
-                        .rules
-                        .iter()
-                        .map(|rule| rule.value(verdict.clone().into()))
-                        .collect();
-                    return None;
-                }
-            };
+        let text = match self.decode(completion.tokens(), tokenizer) {
+            Ok(decoded) => decoded,
+            Err(error) => {
+                let verdict = RewardScore::Unscored(error.to_string());
+                completion.rewards = self
+                    .rules
+                    .iter()
+                    .map(|rule| rule.value(verdict.clone().into()))
+                    .collect();
+                return None;
+            }
+        };
 
         let no_reference = ReferenceAnswer::default();
         let view = CompletionView {
@@ -218,7 +207,6 @@ impl Scorer {
 
         let to_score = CompletionToScore {
             view,
-            program_text: &program_text,
             example_id: prompt.map_or("", |prompt| &prompt.id),
             row: prompt.and_then(|prompt| prompt.row.as_deref()),
             group: completion.id().group,

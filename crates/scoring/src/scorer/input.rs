@@ -6,21 +6,10 @@ use tina_data::{Prompt, object};
 use tina_model_files::Tokenizer;
 use tina_reward::{CompletionTokens, CompletionView, llm_judge::JudgeTask};
 
-/// The text of a completion. Its two forms differ only if tags such as `<think>` are special tokens.
-#[derive(Debug)]
-pub struct DecodedCompletion {
-    /// The text with those tags, which built-in rewards score and the journal stores.
-    pub text: String,
-    /// The text without them, which reward programs receive, as they do from TRL.
-    pub program_text: String,
-}
-
 /// A completion to score, with the example that it responds to.
 #[derive(Debug)]
 pub struct CompletionToScore<'a> {
     pub view: CompletionView<'a>,
-    /// See [`DecodedCompletion::program_text`].
-    pub program_text: &'a str,
     /// The example's id. It is empty if the completion doesn't come from a dataset.
     pub example_id: &'a str,
     /// The example's dataset row as JSON.
@@ -47,7 +36,7 @@ impl ScoringInput {
         let reference = view.reference.text();
         let answer = view.reply.answer_from_last_tags().unwrap_or_default();
         let mut request = json!({
-            "completion": completion.program_text,
+            "completion": view.reply.text(),
             "final_answer": answer.trim(),
             // Programs may still read this older name.
             "gold": reference,

@@ -25,7 +25,6 @@ fn view<'a>(text: &'a str, reference: &'a ReferenceAnswer, tokens: usize) -> Com
         outcomes: OutcomeCache::default(),
     };
     CompletionToScore {
-        program_text: view.reply.text(),
         view,
         example_id: "",
         row: None,
