@@ -189,7 +189,8 @@ impl Adapter {
             let [a, b] = target.tensor_names().map(|name| usual(&name));
             // If the file has no LoRA weights for this layer, A and B are set to zero. They then
             // have no effect on the output, and training doesn't change them.
-            let is_there = !quirks.is_partial || stored.contains_key(&a) || stored.contains_key(&b);
+            let is_there =
+                quirks.layers.include(target) || stored.contains_key(&a) || stored.contains_key(&b);
             let load = |name: &str, shape: [usize; 2]| {
                 if !is_there {
                     return Ok(cpu_tensor(vec![0.0; shape[0] * shape[1]], &shape[..])?);
@@ -381,11 +382,33 @@ fn by_layer(
     Ok(layers)
 }
 
+/// The layers for which an adapter's file must have weights.
+#[derive(Default)]
+enum RequiredLayers {
+    #[default]
+    All,
+    /// These entries of PEFT's `target_modules` match the end of a layer's path.
+    Named(Vec<String>),
+    None,
+}
+
+impl RequiredLayers {
+    fn include(&self, target: &LoraTarget) -> bool {
+        match self {
+            Self::All => true,
+            Self::Named(names) => {
+                let path = format!(".{}", target.path);
+                names.iter().any(|name| path.ends_with(&format!(".{name}")))
+            }
+            Self::None => false,
+        }
+    }
+}
+
 /// The ways in which an adapter file from another program may differ from Tina's own.
 #[derive(Default)]
 struct Quirks {
-    /// Whether the file has LoRA weights for only some of the layers.
-    is_partial: bool,
+    layers: RequiredLayers,
     /// Whether the file also contains an unchanged copy of the base model's embeddings.
     has_embeddings: bool,
 }

@@ -120,6 +120,29 @@ fn some_layers_may_have_no_adapter() {
 }
 
 #[test]
+fn a_layer_that_the_config_names_by_its_path_must_be_in_the_file() {
+    let fixture = AdapterFixture::new();
+    let mut second = fixture.tensors.clone();
+    second.retain(|name, _| name.contains("layers.1."));
+    let paths = |tensors: &Tensors| {
+        let names = tensors
+            .keys()
+            .map(|name| name.split_once(".lora_").unwrap().0);
+        json!(Vec::from_iter(
+            names.map(|name| name.trim_start_matches("base_model.model."))
+        ))
+    };
+
+    let with_targets = |targets| fixture.log_probs_with(&second, "target_modules", targets);
+    with_targets(paths(&second)).unwrap();
+    let error = with_targets(paths(&fixture.tensors)).unwrap_err();
+    assert!(
+        error.contains("layers.0.") && error.contains("is missing"),
+        "{error}"
+    );
+}
+
+#[test]
 fn embeddings_beside_an_adapter_must_be_the_base_models() {
     let fixture = AdapterFixture::new();
     let plain = fixture

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use safetensors::SafeTensors;
 use serde_json::Value;
 
-use super::{Adapter, Quirks, embeddings};
+use super::{Adapter, Quirks, RequiredLayers, embeddings};
 use crate::device::Device;
 use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, ModelError, Result, config::ModelConfig, lora::LoraConfig,
@@ -95,8 +95,7 @@ impl AdapterFolder {
             embeddings::check(&own, base, model)?;
         }
         let quirks = Quirks {
-            // Tina's list of modules can't name some of such a model's layers and leave out others.
-            is_partial: self.is_partial() || model.transformers.is_some(),
+            layers: self.required_layers(model),
             has_embeddings: !own.is_empty(),
         };
         Adapter::read(&self.weights, lora, model, device, &quirks)
@@ -110,11 +109,28 @@ impl AdapterFolder {
 
     /// Whether only some of a model's layers have an adapter.
     fn is_partial(&self) -> bool {
+        self.excludes_layers() || self.target_names().any(|name| name.contains("layers."))
+    }
+
+    fn excludes_layers(&self) -> bool {
         let chosen = ["layers_to_transform", "exclude_modules"];
-        let targets = self.json["target_modules"].as_array().into_iter().flatten();
-        let mut targets = targets.filter_map(Value::as_str);
         chosen.iter().any(|key| !self.json[key].is_null())
-            || targets.any(|name| name.contains("layers."))
+    }
+
+    fn target_names(&self) -> impl Iterator<Item = &str> {
+        let targets = self.json["target_modules"].as_array().into_iter().flatten();
+        targets.filter_map(Value::as_str)
+    }
+
+    fn required_layers(&self, model: &ModelConfig) -> RequiredLayers {
+        if self.excludes_layers() {
+            return RequiredLayers::None;
+        }
+        // Tina's list of modules can't name single layers, or those that only transformers implements.
+        if self.is_partial() || model.transformers.is_some() {
+            return RequiredLayers::Named(self.target_names().map(str::to_owned).collect());
+        }
+        RequiredLayers::All
     }
 
     /// Names the class of transformers that loads the base model with the adapter's layers.
