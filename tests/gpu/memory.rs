@@ -112,7 +112,7 @@ fn a_gpu_that_is_too_small_is_named_with_what_helps() {
 /// Another program, such as a desktop, leaves only enough GPU memory for quantized weights.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_weights_get_fewer_bits_beside_another_program() {
+fn slow_weights_get_fewer_bits_beside_another_program_only_on_request() {
     let bench = Bench::new();
     bench.write_model([128, 128, 2, 2]);
     let sets = [
@@ -132,10 +132,6 @@ fn slow_weights_get_fewer_bits_beside_another_program() {
     .unwrap()
     .min_gpu_bytes();
     let card = bench.path("card");
-    let environment = [
-        ("TINA_GPU_EMULATOR_MB", "2048"),
-        ("TINA_GPU_EMULATOR_CARD", card.to_str().unwrap()),
-    ];
     let arguments = [
         "--device",
         "cuda:0",
@@ -144,13 +140,29 @@ fn slow_weights_get_fewer_bits_beside_another_program() {
         "--set",
         "eval.problems=0",
     ];
-    let has_fewer_bits = |name: &str, taken: usize| {
+    let up_beside = |name: &str, taken: usize, more: &[&str]| {
         fs::write(&card, format!("{} 0 {taken}\n", std::process::id())).unwrap();
-        let ended = bench.up_with(name, &arguments, &environment).finish();
-        assert_eq!(ended.summary()["steps"], 1);
+        let environment = [
+            ("TINA_GPU_EMULATOR_MB", "2048"),
+            ("TINA_GPU_EMULATOR_CARD", card.to_str().unwrap()),
+        ];
+        let arguments = [&arguments, more].concat();
+        bench.up_with(name, &arguments, &environment).finish()
+    };
+    let is_quantized = |name: &str| {
         let stored = fs::read_to_string(bench.path(&format!("runs/{name}/config.toml")));
         stored.unwrap().contains("dtype = \"q")
     };
-    assert!(!has_fewer_bits("alone", 0));
-    assert!(has_fewer_bits("beside", (2048 << 20) + CONTEXT - needed));
+
+    up_beside("large", 0, &[]).summary();
+    assert!(!is_quantized("large"));
+
+    let taken = (2048 << 20) + CONTEXT - needed;
+    let refused = up_beside("beside", taken, &[]);
+    assert_eq!(refused.status, Some(1));
+    for words in ["other programs use", "--set model.dtype=q4_0"] {
+        assert!(refused.stderr.contains(words), "{}", refused.stderr);
+    }
+    up_beside("beside", taken, &["--set", "model.dtype=q4_0"]).summary();
+    assert!(is_quantized("beside"));
 }

@@ -19,6 +19,14 @@ struct MemoryFiles {
     kills: &'static str,
 }
 
+impl MemoryFiles {
+    fn read_limit(&self, group: &Path) -> Option<usize> {
+        // If the cgroup has no memory limit, its limit file contains `max` (cgroup v2) or a
+        // number near 2^63 (cgroup v1).
+        number(&group.join(self.limit)).filter(|limit| *limit < 1 << 60)
+    }
+}
+
 const VERSION_1: MemoryFiles = MemoryFiles {
     limit: "memory.limit_in_bytes",
     used: "memory.usage_in_bytes",
@@ -70,14 +78,8 @@ impl ControlGroups {
     /// The free bytes in the most constrained cgroup, or `None` if no cgroup has a limit.
     fn available(&self) -> Option<usize> {
         let room = |(group, files): &(PathBuf, &MemoryFiles)| {
-            let number = |file: &str| {
-                let text = fs::read_to_string(group.join(file)).ok()?;
-                text.trim().parse().ok()
-            };
-            // If the cgroup has no memory limit, its limit file contains `max` (cgroup v2) or a
-            // number near 2^63 (cgroup v1).
-            let limit: usize = number(files.limit).filter(|limit| *limit < 1 << 60)?;
-            let used: usize = number(files.used)?;
+            let limit = files.read_limit(group)?;
+            let used = number(&group.join(files.used))?;
             let cache = counter(&group.join("memory.stat"), files.cache).unwrap_or(0);
             Some(limit.saturating_sub(used.saturating_sub(cache)))
         };
@@ -93,6 +95,10 @@ impl ControlGroups {
     }
 }
 
+fn number(file: &Path) -> Option<usize> {
+    fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
 fn counter(file: &Path, name: &str) -> Option<usize> {
     let text = fs::read_to_string(file).ok()?;
     let mut lines = text.lines().filter_map(|line| line.split_once(' '));
@@ -103,6 +109,14 @@ fn counter(file: &Path, name: &str) -> Option<usize> {
 /// there is no limit.
 pub(crate) fn available() -> Option<usize> {
     ControlGroups::current().available()
+}
+
+/// The lowest of this process's cgroup limits, in bytes.
+pub(crate) fn limit() -> Option<usize> {
+    let groups = ControlGroups::current().0.into_iter();
+    groups
+        .filter_map(|(group, files)| files.read_limit(&group))
+        .min()
 }
 
 /// How many processes the kernel has killed because memory ran out, in this process's control

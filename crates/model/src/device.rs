@@ -133,7 +133,10 @@ impl Decoder {
         let is_compared = match &options.device {
             Device::Cpu => false,
             Device::Cuda(gpu) => cuda::pass_self_test(gpu, config, options, coverage)?,
-            Device::Torch(hardware) => *hardware != Hardware::Cpu && config.transformers.is_none(),
+            Device::Torch(hardware) => {
+                let can_compare = *hardware != Hardware::Cpu && config.transformers.is_none();
+                can_compare && cuda::GpuSwitches::from_environment()?.self_test
+            }
         };
         let decoder = Self::load(config, &*model.weights, options)?;
         if is_compared {

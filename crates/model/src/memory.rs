@@ -153,16 +153,23 @@ impl Decoder {
 /// process's cgroup limits.
 pub fn cpu_available() -> Option<usize> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok();
-    let system = meminfo.as_deref().and_then(mem_available);
+    let system = meminfo.and_then(|text| meminfo_bytes(&text, "MemAvailable:"));
     #[cfg(target_os = "macos")]
     let system = system.or_else(macos::available_bytes);
     system.into_iter().chain(control_groups::available()).min()
 }
 
-fn mem_available(meminfo: &str) -> Option<usize> {
-    let line = meminfo
-        .lines()
-        .find_map(|l| l.strip_prefix("MemAvailable:"))?;
+/// The host memory in bytes that this process could have if no other program used any.
+pub(crate) fn cpu_total() -> Option<usize> {
+    let meminfo = std::fs::read_to_string("/proc/meminfo").ok();
+    let system = meminfo.and_then(|text| meminfo_bytes(&text, "MemTotal:"));
+    #[cfg(target_os = "macos")]
+    let system = system.or_else(macos::total_bytes);
+    system.into_iter().chain(control_groups::limit()).min()
+}
+
+fn meminfo_bytes(meminfo: &str, label: &str) -> Option<usize> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(label))?;
     let kib: usize = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
 }
@@ -200,12 +207,13 @@ mod tests {
     #[test]
     fn the_host_reports_its_available_memory() {
         assert!(cpu_available().is_some_and(|bytes| bytes > 0));
+        assert!(cpu_available() < cpu_total());
     }
 
     #[test]
     fn available_memory_is_read_in_bytes() {
         let text = "MemTotal:  24 kB\nMemFree: 1 kB\nMemAvailable:     2048 kB\n";
-        assert_eq!(mem_available(text), Some(2 << 20));
-        assert_eq!(mem_available("MemTotal: 24 kB\n"), None);
+        assert_eq!(meminfo_bytes(text, "MemAvailable:"), Some(2 << 20));
+        assert_eq!(meminfo_bytes("MemTotal: 24 kB\n", "MemAvailable:"), None);
     }
 }

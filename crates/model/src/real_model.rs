@@ -1,10 +1,15 @@
 //! Compares a model that is loaded on a GPU with the same model on the CPU. This finds what the
 //! miniature can't, such as errors that need large matrices or the real weights.
 
-use tina_model_files::{Dtype, OpenedModel, Result};
+use std::{thread, time::Duration};
+
+use tina_model_files::{Dtype, ModelError, OpenedModel, Result};
 use tracing::info;
 
-use crate::{Decoder, Device, Distribution, LoadOptions, memory::cpu_available};
+use crate::{
+    Decoder, Device, Distribution, LoadOptions,
+    memory::{cpu_available, cpu_total},
+};
 
 /// Real text is used because a model's log-probs of random tokens are more sensitive to rounding.
 const TEXT: &str =
@@ -15,17 +20,30 @@ const UNUSUAL: f32 = 0.25;
 /// The largest mean difference that rounding can explain. A GPU rounds keys to bf16 and the CPU to f16,
 /// which matters for a model whose key biases are in the hundreds, as those of Qwen2 are.
 const TOLERANCE: f32 = 1.0;
-/// The CPU's copy takes up to 4 bytes per parameter. It may use a quarter of the available memory,
-/// because the run's other processes load their own copies at the same time.
-const AVAILABLE_BYTES_PER_PARAMETER: u64 = 4 * 4;
+/// The CPU's copy of the model takes at most this much.
+const BYTES_PER_PARAMETER: usize = 4;
+/// The host must have memory for this many copies, because the run's other processes load their own at
+/// the same time.
+const CONCURRENT_COPIES: usize = 4;
+/// Those processes free their copies soon, so the available memory is polled for two minutes.
+const POLLS: u32 = 120;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dtype) -> Result<()> {
     let config = &model.text.config;
-    let needed = config.parameter_count() * AVAILABLE_BYTES_PER_PARAMETER;
-    if cpu_available().is_none_or(|available| (available as u64) < needed) {
-        info!("the host has too little memory to compare the loaded model with the CPU");
+    let copy_bytes = config.parameter_count() as usize * BYTES_PER_PARAMETER;
+    let host_bytes = CONCURRENT_COPIES * copy_bytes;
+    if cpu_total().is_none_or(|total| total < host_bytes) {
+        on_gpu.add_warning(format!(
+            "the model's log-probs on {} aren't compared with the CPU's, because that needs a host with \
+             {:.0} GB of memory",
+            on_gpu.device().name(),
+            (host_bytes as f64 / 1e9).ceil()
+        ));
         return Ok(());
     }
+    wait_for_memory(copy_bytes, cpu_available, POLL_INTERVAL)?;
+
     let mut tokens = model.text.tokenizer.encode_document(TEXT)?;
     tokens.truncate(MAX_TOKENS.min(config.max_positions));
     let options = LoadOptions {
@@ -41,6 +59,29 @@ pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dty
         on_gpu.add_warning(warning);
     }
     Ok(())
+}
+
+/// Fails if other programs keep holding the memory. Skipping the comparison instead would make it a
+/// matter of chance whether a GPU is checked.
+fn wait_for_memory(
+    bytes: usize,
+    mut available: impl FnMut() -> Option<usize>,
+    interval: Duration,
+) -> Result<()> {
+    for poll in 0..POLLS {
+        if available().is_none_or(|available| available >= bytes) {
+            return Ok(());
+        }
+        if poll == 0 {
+            info!("waiting for host memory to compare the loaded model with the CPU");
+        }
+        thread::sleep(interval);
+    }
+    Err(ModelError::Other(format!(
+        "comparing the loaded model with the CPU needs {:.1} GB of host memory, but other programs use it. \
+         Stop them, or set TINA_GPU=no-self-test to run without the GPU's checks",
+        bytes as f64 / 1e9
+    )))
 }
 
 /// Returns a warning if the difference is unusual, and fails if rounding can't explain it.
@@ -82,5 +123,15 @@ mod tests {
             "{warning}"
         );
         assert!(check_difference(1.1, &gpu).is_err() && check_difference(f32::NAN, &gpu).is_err());
+    }
+
+    #[test]
+    fn memory_that_another_program_holds_is_waited_for_and_never_skips_the_comparison() {
+        let mut freed_soon = [10, 99, 100].into_iter();
+        wait_for_memory(100, || freed_soon.next(), Duration::ZERO).unwrap();
+        assert_eq!(freed_soon.len(), 0);
+
+        let error = wait_for_memory(100, || Some(99), Duration::ZERO).unwrap_err();
+        assert!(error.to_string().contains("other programs"), "{error}");
     }
 }

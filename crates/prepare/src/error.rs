@@ -9,8 +9,8 @@ use tina_scoring::{TestCheckError, readiness::NotReady};
 use tokio::task::JoinError;
 
 use crate::{
-    ChangedModel, DeviceError, OverwriteError, SequenceError, TeacherError, UnusableAdapter,
-    fork::ForkError,
+    ChangedModel, DeviceError, OccupiedGpu, OverwriteError, SequenceError, TeacherError,
+    UnusableAdapter, fork::ForkError,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +30,8 @@ pub enum PrepareError {
     Run(#[from] RunError),
     #[error(transparent)]
     Device(#[from] DeviceError),
+    #[error(transparent)]
+    OccupiedGpu(#[from] OccupiedGpu),
     #[error(transparent)]
     Teacher(#[from] TeacherError),
     #[error(transparent)]

@@ -58,5 +58,5 @@ pub use self::{
     start::StartOptions,
     stopping::run_unless_stopped,
     teacher::{TeacherError, check_teacher_model, prompt_prefixes},
-    weight_type::widest_that_fits,
+    weight_type::{OccupiedGpu, widest_that_fits},
 };

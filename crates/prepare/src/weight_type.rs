@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_model::{
-    BlockFormat, Dtype, ModelConfig, gpu_memory,
+    BlockFormat, Dtype, GpuMemory, ModelConfig, gpu_memory,
     gpu_plan::{CONTEXT, GpuPlan},
 };
 
@@ -22,9 +22,22 @@ const TYPES: [Dtype; 3] = [
 /// weights regardless of the batch size, so smaller batches waste bandwidth.
 const SEQUENCES: usize = 8;
 
-/// Quantizes the weights if the run uses local GPUs whose free memory is too small for bf16. A
-/// resumed run keeps its original dtype on any GPU. Returns a message for the user if a dtype was
-/// selected here.
+/// The run doesn't fit into what other programs leave of its GPUs, but it would with fewer bits.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the GPU is large enough for this run with {} weights, but other programs use too much of its memory. \
+     Stop them, or quantize the weights with --set model.dtype={}, which costs accuracy",
+    .wanted.as_str(),
+    .fitting.as_str()
+)]
+pub struct OccupiedGpu {
+    wanted: Dtype,
+    fitting: Dtype,
+}
+
+/// Quantizes the weights if the run uses local GPUs that are too small for bf16. Their free memory
+/// doesn't count, because a run keeps its dtype for good, also on other GPUs. Returns a message for the
+/// user if a dtype was selected here.
 pub(crate) fn select_quantization(
     config: &mut RunConfig,
     model: &ModelConfig,
@@ -40,21 +53,7 @@ pub(crate) fn select_quantization(
         return None;
     }
 
-    let workers = config.rollout.workers.iter().map(|worker| worker.device);
-    let devices: BTreeSet<DeviceName> = workers.chain([config.learner.device]).collect();
-    // PyTorch doesn't compute with quantized weights.
-    let is_torch = |device: &DeviceName| matches!(device, DeviceName::Torch(_));
-    if !fallbacks.is_empty() || devices.iter().any(is_torch) {
-        return None;
-    }
-
-    let gpus = devices.into_iter().filter_map(|device| {
-        let memory = gpu_memory(device)?;
-        // Count the CUDA context's memory as available, because the memory estimate already
-        // includes one context per process.
-        Some((device, memory.total.min(memory.free + CONTEXT)))
-    });
-    let gpus: Vec<(DeviceName, usize)> = gpus.collect();
+    let gpus = local_gpus(config, fallbacks, |memory| memory.total);
     let chosen = widest_that_fits(config, model, longest, &gpus)?;
     if chosen == Dtype::Bf16 {
         return None;
@@ -62,10 +61,52 @@ pub(crate) fn select_quantization(
 
     config.model.dtype = chosen;
     Some(format!(
-        "model.dtype = {}: the GPU has too little free memory for this run with bf16 weights, so \
+        "model.dtype = {}: the GPU is too small for this run with bf16 weights, so \
          they are quantized",
         chosen.as_str()
     ))
+}
+
+/// Fails if the dtype that [`select_quantization`] has left in `config` doesn't fit into the free memory,
+/// and a narrower one does. The estimate has a margin, so a run without such a remedy may still try.
+pub(crate) fn check_free_memory(
+    config: &RunConfig,
+    model: &ModelConfig,
+    longest: usize,
+    fallbacks: &Fallbacks,
+) -> Result<(), OccupiedGpu> {
+    // The CUDA context's memory counts as free, because the estimate includes one context per process.
+    let free_bytes = |memory: GpuMemory| memory.total.min(memory.free + CONTEXT);
+    let gpus = local_gpus(config, fallbacks, free_bytes);
+    let wanted = match config.model.dtype {
+        Dtype::Auto => Dtype::Bf16,
+        chosen => chosen,
+    };
+    if concurrency(config, wanted, model, longest, &gpus) > 0 {
+        return Ok(());
+    }
+    match widest_that_fits(config, model, longest, &gpus) {
+        Some(fitting) => Err(OccupiedGpu { wanted, fitting }),
+        None => Ok(()),
+    }
+}
+
+/// Pairs the run's GPUs on this machine with some `bytes` of their memory. Returns none if the run uses
+/// PyTorch, which doesn't compute with quantized weights.
+fn local_gpus(
+    config: &RunConfig,
+    fallbacks: &Fallbacks,
+    bytes: fn(GpuMemory) -> usize,
+) -> Vec<(DeviceName, usize)> {
+    let workers = config.rollout.workers.iter().map(|worker| worker.device);
+    let devices: BTreeSet<DeviceName> = workers.chain([config.learner.device]).collect();
+    let is_torch = |device: &DeviceName| matches!(device, DeviceName::Torch(_));
+    if !fallbacks.is_empty() || devices.iter().any(is_torch) {
+        return Vec::new();
+    }
+
+    let with_bytes = |device| Some((device, bytes(gpu_memory(device)?)));
+    devices.into_iter().filter_map(with_bytes).collect()
 }
 
 /// Returns the highest-precision dtype with which the run fits on `gpus`, which are pairs of device
@@ -76,18 +117,37 @@ pub fn widest_that_fits(
     longest: usize,
     gpus: &[(DeviceName, usize)],
 ) -> Option<Dtype> {
-    let fits = |dtype: Dtype, sequences: usize| {
-        let mut config = config.clone();
-        config.model.dtype = dtype;
-        gpus.iter().all(|(device, bytes)| {
-            GpuPlan::new(&config.gpu_workload(*device), model, longest).is_ok_and(|plan| {
-                plan.min_gpu_bytes() <= *bytes
-                    && plan.sequences(*bytes) >= sequences.min(plan.slots)
-            })
-        })
-    };
-    let widest = |sequences| TYPES.into_iter().find(|dtype| fits(*dtype, sequences));
+    let room = |dtype: &Dtype| concurrency(config, *dtype, model, longest, gpus);
+    let widest = |sequences| TYPES.into_iter().find(|dtype| room(dtype) >= sequences);
     widest(SEQUENCES).or_else(|| widest(1))
+}
+
+/// Returns how many sequences each of `gpus` can decode at once with `dtype`, which is 0 if the run doesn't
+/// fit. A GPU with room for all of its slots sets no limit.
+fn concurrency(
+    config: &RunConfig,
+    dtype: Dtype,
+    model: &ModelConfig,
+    longest: usize,
+    gpus: &[(DeviceName, usize)],
+) -> usize {
+    let mut config = config.clone();
+    config.model.dtype = dtype;
+
+    let mut fewest = usize::MAX;
+    for (device, bytes) in gpus {
+        let Ok(plan) = GpuPlan::new(&config.gpu_workload(*device), model, longest) else {
+            return 0;
+        };
+        if plan.min_gpu_bytes() > *bytes {
+            return 0;
+        }
+        let sequences = plan.sequences(*bytes);
+        if sequences < plan.slots {
+            fewest = fewest.min(sequences);
+        }
+    }
+    fewest
 }
 
 #[cfg(test)]

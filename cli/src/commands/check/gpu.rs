@@ -118,7 +118,8 @@ fn describe_local_gpu(
     device: DeviceName,
     bytes: usize,
 ) -> Result<String, ModelError> {
-    let resolved = run.with_resolved_dtype(bytes);
+    let total = tina_model::gpu_memory(device).map_or(bytes, |memory| memory.total);
+    let resolved = run.with_resolved_dtype(total);
     let fit = resolved.fit(device, bytes)?;
     let dtype = resolved.config.model.dtype.as_str();
     if fit.fits {

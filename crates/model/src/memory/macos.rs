@@ -10,6 +10,10 @@ pub(super) fn available_bytes() -> Option<usize> {
     Some((free + file_backed + purgeable) * sysctl(c"vm.pagesize")?)
 }
 
+pub(super) fn total_bytes() -> Option<usize> {
+    sysctl(c"hw.memsize")
+}
+
 /// Reads an integer of 32 or 64 bits. Both fit the same buffer, because every Mac is little-endian.
 #[allow(unsafe_code, reason = "sysctlbyname is a C function")]
 fn sysctl(name: &CStr) -> Option<usize> {

@@ -47,7 +47,8 @@ impl Decoder {
     /// Runs [`check_at_real_size`] if it is due.
     ///
     /// # Errors
-    /// Fails if the device computes wrong results. The error names the part that is wrong.
+    /// Fails if the device computes wrong results. The error names the part that is wrong. It also fails
+    /// if the check doesn't fit, because the run would go on unchecked once more memory is free.
     pub fn check_for_run(&self, model: &OpenedModel, sizes: &BatchSizes) -> Result<()> {
         let mode = Mode::parse(&env::var_os(VARIABLE).unwrap_or_default().to_string_lossy())?;
         if !mode.applies_to(self.device())? {
@@ -57,13 +58,10 @@ impl Decoder {
         let checked = self.check_unless_passed(model, sizes, mode);
         crate::memory::release_free_heap();
         match checked {
-            // The run may need less, and otherwise says better what to change.
-            Err(error) if error.is_out_of_memory() => {
-                self.add_warning(format!(
-                    "the check at real size was skipped, because even a small batch didn't fit: {error}"
-                ));
-                Ok(())
-            }
+            Err(error) if error.is_out_of_memory() => Err(ModelError::Other(format!(
+                "even a small batch of the check at real size doesn't fit: {error}. {VARIABLE}=off skips \
+                 this check"
+            ))),
             checked => checked,
         }
     }
