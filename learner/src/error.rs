@@ -74,7 +74,7 @@ pub enum LearnerError {
          steps in a row; lower learner.lr, or set learner.max_grad_norm if it is 0"
     )]
     Diverged { step: u64, norm: f64, skipped: u32 },
-    #[error(transparent)]
+    #[error("step {}: {}", .0.step, .0)]
     WrongSampler(WrongSampler),
     #[error("teacher.url: {0}")]
     TeacherServer(#[from] ServerError),

@@ -32,16 +32,15 @@ const SPOT_CHECK_SEQUENCES: usize = 8;
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "step {step}: the sampler is wrong: the rollout workers' log-probs of {sequences} completions differ from \
-     the learner's by {mismatch:.2} nats per token or more, where rounding and staleness explain up to \
+    "the sampler is wrong: the rollout workers' log-probs of {sequences} completions differ from the \
+     learner's by {mismatch:.2} nats per token or more, where rounding and staleness explain up to \
      {allowed:.2}. The step was not trained. Please report this bug with the output of `tina doctor --full` \
-     on each machine. `--resume` would use the same completions, so fork the run at step {} with other \
-     workers, or with `--set model.backend=torch`. If you are sure that the sampler is correct, resume with \
-     `--set learner.max_logprob_mismatch=0`",
-    step - 1
+     on each machine. `--resume` samples the step again, so use other workers, or `--set \
+     model.backend=torch`. If you are sure that the sampler is correct, resume with `--set \
+     learner.max_logprob_mismatch=0`"
 )]
 pub struct WrongSampler {
-    step: u64,
+    pub(crate) step: u64,
     sequences: usize,
     mismatch: f64,
     allowed: f64,

@@ -606,6 +606,13 @@ impl Role for Learner {
     }
 
     fn error_message(error: &LearnerError) -> Option<Message> {
+        // The coordinator discards a refused batch, so that a resumed run doesn't send it again.
+        if let LearnerError::WrongSampler(wrong) = error {
+            return Some(Message::BatchRefused(BatchRefused {
+                step: wrong.step,
+                error: wrong.to_string(),
+            }));
+        }
         let error = error.to_string();
         Some(Message::Failed(LearnerFailed { error }))
     }

@@ -69,7 +69,10 @@ fn train(bench: &Bench, name: &str, sets: &[&str], environment: &[(&str, &str)])
         .chain(common)
         .chain(sets.iter().copied())
     {
-        command.args(["--set", set]);
+        if !set.starts_with("--") {
+            command.arg("--set");
+        }
+        command.arg(set);
     }
     command
         .env_remove(CHECK)
@@ -334,5 +337,9 @@ fn slow_a_wrong_sampler_that_no_check_has_found_ends_the_run_in_every_mode() {
             ended.stderr
         );
         assert!(bench.steps(name).is_empty());
+
+        // The check would end the run again if it got the same completions.
+        let options = [&SMALL[..], mode, &["--resume"]].concat();
+        assert_eq!(train(&bench, name, &options, &[]).summary()["steps"], 3);
     }
 }

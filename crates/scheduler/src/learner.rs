@@ -172,6 +172,25 @@ impl Scheduler {
         }
     }
 
+    /// Ends the run. The workers that sampled the batch also sampled the other open steps and the newest
+    /// evaluation, so a resumed run repeats all of those.
+    pub(super) fn batch_refused(&mut self, stream: StreamId, refused: &v1::BatchRefused) {
+        if self.learner_lives(stream).is_none() {
+            return;
+        }
+
+        let v1::BatchRefused { step, error } = refused;
+        // A replayed batch has been trained on before, and says nothing about the present workers.
+        if let Some(&newest) = self.done.versions.last()
+            && *step > newest.step
+        {
+            self.discard_work_since(newest);
+        }
+        self.fail(format!(
+            "the learner refused the batch of step {step}: {error}"
+        ));
+    }
+
     pub(super) fn learner_ready(
         &mut self,
         stream: StreamId,
@@ -306,6 +325,11 @@ impl Scheduler {
              another processor or another release; the run continues with the new one",
             version.step
         )));
+        self.discard_work_since(version);
+    }
+
+    /// Makes `version` the newest one, and discards its evaluation and all open steps.
+    fn discard_work_since(&mut self, version: Version) {
         if !self.rounds.open.is_empty() {
             self.cancel_all();
         }

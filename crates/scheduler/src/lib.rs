@@ -183,11 +183,7 @@ impl Scheduler {
             Event::StepResult(stream, version, result) => {
                 self.step_result(stream, version, *result);
             }
-            Event::BatchRefused(stream, refused) => {
-                let (step, error) = (refused.step, refused.error);
-                let reason = format!("the learner refused the batch of step {step}: {error}");
-                self.learner_failed(stream, reason);
-            }
+            Event::BatchRefused(stream, refused) => self.batch_refused(stream, &refused),
             Event::LearnerFailed(stream, error) => {
                 self.learner_failed(stream, format!("the learner can't go on: {error}"));
             }

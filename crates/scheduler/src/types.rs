@@ -287,8 +287,8 @@ pub enum Command {
     Record(Arc<Completion>),
     RecordStep(Box<StepDone>),
     RecordEval(Box<EvalDone>),
-    /// Replace the newest policy version, and cancel and discard all work after it. The learner repeated
-    /// that version's step and got a different adapter, because its arithmetic isn't deterministic.
+    /// Replace the newest policy version, and cancel and discard all work after it. The learner has refused
+    /// the next batch, or has repeated that version's step and got a different adapter.
     Rollback(Version),
     Scaling(ScalingCommand),
     /// Log a join or departure of a worker or the learner, and show it to the user.

@@ -66,7 +66,7 @@ fn a_wrong_sampler_changes_nothing_and_the_error_says_how_to_go_on() {
     for words in [
         "step 1: the sampler is wrong",
         "by 0.80 nats",
-        "fork the run at step 0",
+        "`--resume` samples the step again",
     ] {
         assert!(error.contains(words), "{error}");
     }
