@@ -175,7 +175,9 @@ impl Teacher {
                 let name = section.model.as_deref();
                 let key = section.key_env.as_deref();
                 let server = OpenAiServer::new(url, name, key).map_err(LearnerError::TeacherKey)?;
-                Backend::Server(server)
+                let warn =
+                    |warning| tina_base::late_warnings::add(format!("teacher.url: {warning}"));
+                Backend::Server(server.with_warnings_to(warn))
             }
         };
         Ok(Self {

@@ -202,3 +202,81 @@ fn tina_serve_answers_prompt_logprobs_like_vllm() {
         assert!(error.to_string().contains(words), "{error}");
     }
 }
+
+/// Starts a server that gives every token this log-prob, unless `is_down` holds for a request's index.
+fn constant_teacher(logprob: f64, is_down: fn(usize) -> bool) -> MockServer {
+    MockServer::start(move |request| {
+        if is_down(request.index) {
+            return Response::new(503).json(&json!({}));
+        }
+        let mut choices = Vec::new();
+        for (index, text) in request.json()["prompt"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .enumerate()
+        {
+            let logprobs = vec![logprob; text.as_array().unwrap().len()];
+            choices.push(json!({"index": index, "logprobs": {"token_logprobs": logprobs}}));
+        }
+        Response::new(200).json(&json!({"choices": choices}))
+    })
+}
+
+#[test]
+fn a_server_that_returns_logits_is_refused_before_the_run() {
+    let bench = Bench::new();
+    let server = constant_teacher(7.0, |_| false);
+    let ended = distill(&bench, "r", &[&format!("teacher.url={}", server.url())]);
+    assert_eq!(ended.status, Some(1));
+    assert!(ended.stderr.contains("logits"), "{}", ended.stderr);
+    assert!(!bench.path("runs/r/run.db").exists());
+}
+
+#[test]
+fn the_status_says_why_a_run_waits_for_its_teacher() {
+    let bench = Bench::new();
+    // The first request is the check before the run.
+    let server = constant_teacher(-4.0, |index| index > 0);
+    let url = format!("teacher.url={}", server.url());
+    let mut up = bench.up("r", &["--set", &url]);
+    let explains = |warning: &String| warning.contains("teacher.url") && warning.contains("503");
+    up.wait_for("the warning", |status| status.warnings.iter().any(explains));
+}
+
+#[test]
+fn a_teacher_s_system_prompt_that_no_row_would_get_is_refused() {
+    let bench = Bench::new();
+    let template = "{% if messages[0].role != 'system' %}<|im_start|>system\nBe nice.<|im_end|>{% endif %}\
+                    {% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}\
+                    <|im_start|>";
+    let tokenizer = json!({"chat_template": template, "eos_token": "<|im_end|>"});
+    fs::write(
+        bench.path("model/tokenizer_config.json"),
+        tokenizer.to_string(),
+    )
+    .unwrap();
+    let distill_with = |own_messages: usize| {
+        let mut rows = String::new();
+        for number in 0..24 {
+            let mut messages = vec![json!({"role": "user", "content": format!("say {number}")})];
+            if number < own_messages {
+                messages.insert(0, json!({"role": "system", "content": "You count"}));
+            }
+            rows += &format!("{}\n", json!({"messages": messages, "answer": "1"}));
+        }
+        fs::write(bench.path("problems.jsonl"), rows).unwrap();
+        distill(&bench, "r", &["teacher.system_prompt=Use digits"])
+    };
+
+    let refused = distill_with(24);
+    assert_eq!(refused.status, Some(1));
+    assert!(
+        refused.stderr.contains("never see it"),
+        "{}",
+        refused.stderr
+    );
+
+    distill_with(12).summary();
+    assert!(bench.steps("r")[0].learner.unwrap().teacher_kl != 0.0);
+}

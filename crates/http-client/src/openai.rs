@@ -35,6 +35,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of characters of a malformed response that its error message shows.
 const SHOWN_OF_RESPONSE: usize = 100;
 
+/// Rounding may lift the log-prob of a certain token a little above 0.
+const MAX_LOGPROB: f32 = 0.01;
+
 /// HTTP 402, Payment Required.
 const NO_CREDIT: u16 = 402;
 const TOO_MANY_REQUESTS: u16 = 429;
@@ -107,6 +110,8 @@ pub struct OpenAiServer {
     is_sglang: AtomicBool,
     /// When the user was last warned about a retry.
     warned: Mutex<Option<Instant>>,
+    /// This gets each such warning, besides the log.
+    on_warning: fn(String),
 }
 
 impl fmt::Display for OpenAiServer {
@@ -164,6 +169,7 @@ impl OpenAiServer {
             refuses: Default::default(),
             is_sglang: AtomicBool::new(false),
             warned: Mutex::default(),
+            on_warning: drop,
         })
     }
 
@@ -179,6 +185,11 @@ impl OpenAiServer {
             timeout,
             ..self
         }
+    }
+
+    /// Passes the warnings about retries to `on_warning`, for a process whose log nobody watches.
+    pub fn with_warnings_to(self, on_warning: fn(String)) -> Self {
+        Self { on_warning, ..self }
     }
 
     /// Requests a chat completion. If the server rejects an optional field, this and all later
@@ -250,6 +261,8 @@ impl OpenAiServer {
         }
         *warned = Some(Instant::now());
         warn!("{error}; retrying in {wait:?}");
+        let seconds = self.timeout.as_secs();
+        (self.on_warning)(format!("{error}; retrying for up to {seconds} s"));
     }
 
     fn post<'a>(&self, url: &'a str, body: &str) -> Result<ResponseBody<'a>, RequestError> {
@@ -277,7 +290,8 @@ impl OpenAiServer {
     /// Returns the prompt log-probs of these token sequences.
     ///
     /// # Errors
-    /// Fails like [`OpenAiServer::request`], or if the server doesn't return prompt log-probs.
+    /// Fails like [`OpenAiServer::request`], or if the server doesn't return prompt log-probs, or
+    /// returns positive ones.
     pub fn score(&self, texts: &[Vec<u32>]) -> Result<Vec<ScoredText>, ServerError> {
         #[derive(Deserialize)]
         struct Choice {
@@ -303,7 +317,17 @@ impl OpenAiServer {
                  and `tina serve` do",
             )));
         }
-        Ok(choices.into_iter().map(|choice| choice.logprobs).collect())
+
+        let scored = Vec::from_iter(choices.into_iter().map(|choice| choice.logprobs));
+        let mut logprobs = scored.iter().flat_map(|text| &text.logprobs).flatten();
+        if let Some(positive) = logprobs.find(|logprob| **logprob > MAX_LOGPROB) {
+            let message = format!(
+                "the server returned {positive} as a log-prob, so it probably returns logits; with \
+                 vLLM, remove `--logprobs-mode`"
+            );
+            return Err(RequestError::bad_response(&self.base, message).into());
+        }
+        Ok(scored)
     }
 }
 
@@ -550,5 +574,21 @@ mod tests {
         }
         let error = OpenAiServer::new("http://h", None, Some("TINA_NO_SUCH_KEY")).unwrap_err();
         assert!(error.to_string().contains("TINA_NO_SUCH_KEY"), "{error}");
+    }
+
+    #[test]
+    fn logits_are_refused_even_if_only_the_generated_token_shows_them() {
+        for (logprobs, is_valid) in [
+            (json!([null, 7.0, -1.0]), false),
+            (json!([null, -2.0, 11.5]), false),
+            (json!([null, 1e-6, 0.0]), true),
+        ] {
+            let (url, served) = serve(vec![(200, json!({"choices": [choice(0, logprobs)]}))]);
+            match server(&url).score(&[vec![1, 2]]) {
+                Ok(_) => assert!(is_valid),
+                Err(error) => assert!(!is_valid && error.to_string().contains("logits"), "{error}"),
+            }
+            served.finish();
+        }
     }
 }

@@ -218,6 +218,7 @@ impl Inputs {
         if earlier.dataset_digest.is_none() {
             tina_data::require_readable_replies(&config, &text, &base_model, &data)?;
         }
+        teacher::check_system_prompt(&config, &text, &data, earlier.settings.latest())?.map(&note);
         let data = data.with_suites(&config, &base_model)?;
         let own_template = base_model.chat.as_ref();
         let record = RunRecord::new(&config, commits, own_template, &text, &data, earlier.origin)?;

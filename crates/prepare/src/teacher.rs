@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tina_config::{PromptPrefixes, RunConfig, TeacherSection};
+use tina_data::Dataset;
 use tina_http_client::openai::{
     MissingKey, OpenAiServer, PromptedText, ServerError, TopTokensRequest,
 };
@@ -43,6 +44,12 @@ pub enum TeacherError {
     TopTokens { k: usize, source: Box<ServerError> },
     #[error("teacher.system_prompt: needs a chat template, but this run's prompts are plain text")]
     NoChatTemplate,
+    #[error(
+        "teacher.system_prompt: the teacher would never see it, because every training prompt has a system \
+         message of its own. Remove those messages from the dataset, and put their text into \
+         data.system_prompt and teacher.system_prompt"
+    )]
+    UnusedSystemPrompt,
     #[error("teacher.system_prompt: {0}")]
     SystemPrompt(#[source] ModelError),
     #[error(
@@ -88,6 +95,39 @@ pub(crate) fn check_context(
         return Err(TeacherError::Context { tokens, context });
     }
     Ok(())
+}
+
+/// Counts the training prompts that don't get `teacher.system_prompt`, and returns a note if there are
+/// some. Fails if none gets it, unless the run has `begun_with` that prompt.
+pub(crate) fn check_system_prompt(
+    config: &RunConfig,
+    text: &TextModel,
+    data: &Dataset,
+    begun_with: Option<&RunConfig>,
+) -> Result<Option<String>, TeacherError> {
+    let system_prompt = &config.teacher.system_prompt;
+    // An environment writes its own prompts.
+    if system_prompt.is_none() || config.has_environment() {
+        return Ok(None);
+    }
+
+    let prefixes = prompt_prefixes(config, text)?;
+    let prompts = data.train();
+    let missed = prompts
+        .filter(|prompt| !prompt.tokens.starts_with(&prefixes.policy))
+        .count();
+    if missed == 0 {
+        return Ok(None);
+    }
+    let is_new = begun_with.is_none_or(|earlier| earlier.teacher.system_prompt != *system_prompt);
+    if is_new && missed == data.train_len() {
+        return Err(TeacherError::UnusedSystemPrompt);
+    }
+    Ok(Some(format!(
+        "{missed} of {} training prompts have a system message of their own, which the teacher sees in \
+         place of teacher.system_prompt",
+        data.train_len()
+    )))
 }
 
 /// Checks that a teacher's model can score the tokens of the policy, whose model is `text`.
