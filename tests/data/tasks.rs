@@ -88,7 +88,7 @@ fn a_task_is_measured_in_training_in_evaluations_and_on_the_card_and_can_be_a_re
         assert!((of_input - 2.0 / 13.0).abs() < 1e-12, "{summary}");
         assert!(metrics["cer"].as_f64().unwrap() > 0.5, "{summary}");
     }
-    let steps = bench.steps("a");
+    let steps = bench.steps("t");
     let losses: Vec<bool> = steps
         .iter()
         .map(|step| step.learner.unwrap().held_out_loss.is_some())
@@ -97,7 +97,7 @@ fn a_task_is_measured_in_training_in_evaluations_and_on_the_card_and_can_be_a_re
     assert_eq!(steps[2].rewards[0].name, "error_rate");
 
     fs::write(bench.path("test.csv"), "input,output\nis it,Is it\n").unwrap();
-    let (report, _) = run(&bench, "eval runs/a --suite test.csv --json");
+    let (report, _) = run(&bench, "eval runs/t --suite test.csv --json");
     let report: Value = serde_json::from_str(&report).unwrap();
     let metrics = report["adapters"][0]["suites"][0]["metrics"]
         .as_array()
@@ -105,7 +105,7 @@ fn a_task_is_measured_in_training_in_evaluations_and_on_the_card_and_can_be_a_re
     let of_input = metrics.iter().find(|one| one["name"] == "cer_of_input");
     assert_eq!(of_input.unwrap()["value"], 0.2);
 
-    run(&bench, "export runs/a --to out");
+    run(&bench, "export runs/t --to out");
     let card = fs::read_to_string(bench.path("out/README.md")).unwrap();
     assert!(card.contains("CER of the unchanged input 15.4"), "{card}");
 }
@@ -126,7 +126,7 @@ fn every_reply_of_a_conversation_is_trained_on_and_nothing_else() {
             " --set sft.all_turns=false"
         };
         let summary = last_json(&bench, &format!("up t.toml {one}{off}"));
-        assert_eq!(bench.steps("a")[0].learner.unwrap().tokens_trained, tokens);
+        assert_eq!(bench.steps("t")[0].learner.unwrap().tokens_trained, tokens);
         assert!(summary["held_out_loss"].as_f64().unwrap() > 0.0);
     }
 }

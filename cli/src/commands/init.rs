@@ -83,7 +83,7 @@ pub(crate) struct Args {
     /// [default: a length that suits the task]
     #[arg(long, value_name = "MINUTES", value_parser = trial::minutes)]
     minutes: Option<f64>,
-    /// Config file to write [default: named after the dataset, in the current folder]
+    /// Config file to write, after which the run is named [default: named after the dataset, in the current folder]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Overwrite an existing config
@@ -150,23 +150,18 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     // An unusable teacher is refused before a large dataset is read, or a generator is paid.
     let teacher = teacher::open(args)?.map(Arc::new);
     match &args.generator.generator {
-        Some(url) => write_config(&synthetic::write(args, url)?, teacher, source.name(), &out),
+        Some(url) => write_config(&synthetic::write(args, url)?, teacher, &out),
         None if synthetic::tools_in(&args.problems).is_some() => Err(format!(
             "{0} is a tool list without example requests. To generate some with a larger model: tina init {0} --generator URL \
              --generator-model NAME. If you have requests: tina init REQUESTS --tools {0}",
             args.problems
         )
         .into()),
-        None => write_config(args, teacher, source.name(), &out),
+        None => write_config(args, teacher, &out),
     }
 }
 
-fn write_config(
-    args: &Args,
-    teacher: Option<Arc<Teacher>>,
-    name: &str,
-    out: &Path,
-) -> Result<(), Failure> {
+fn write_config(args: &Args, teacher: Option<Arc<Teacher>>, out: &Path) -> Result<(), Failure> {
     let model_source: ModelSource = args.model.parse()?;
     // The columns are chosen first, so that a mistake in them doesn't wait for a download.
     let (found, doubt) = readings::choose_columns(args, args.request(teacher.clone()))?;
@@ -174,7 +169,8 @@ fn write_config(
     let reward_file = reward_file::GivenRewardFile::default();
     let destination = Destination {
         config: out,
-        run_name: run_name(name),
+        // Several configs for one dataset must not share a run's folder.
+        run_name: run_name(&out.file_stem().unwrap_or_default().to_string_lossy()),
         model_source: &args.model,
         model: &model,
         reward_functions: &|path| reward_file.functions(path),

@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use tina_base::Purpose;
+use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::StatusCompletion;
 use tina_results::{Completion, questions};
@@ -28,7 +29,7 @@ impl NewestCompletions {
         self.reported = None;
     }
 
-    pub(super) fn report(&mut self) -> Vec<StatusCompletion> {
+    pub(super) fn report(&mut self, config: &RunConfig) -> Vec<StatusCompletion> {
         if let Some(reported) = &self.reported {
             return reported.clone();
         }
@@ -49,13 +50,23 @@ impl NewestCompletions {
                 prompt: without_middle(question, MAX_PROMPT_BYTES),
                 reference_answer: without_middle(prompt.reference.text(), MAX_REFERENCE_BYTES),
                 text: without_middle(&completion.text, MAX_TEXT_BYTES),
-                reward: completion.judged.then_some(completion.reward),
+                reward: shown_reward(completion, config),
                 tokens: completion.tokens().len() as u32,
                 is_truncated: completion.is_truncated(),
             });
         }
         self.reported.insert(report).clone()
     }
+}
+
+/// The weighted sum is always 0 in pure distillation, so the reward that measures takes its place.
+fn shown_reward(completion: &Completion, config: &RunConfig) -> Option<f64> {
+    if !config.is_pure_distillation() {
+        return completion.judged.then_some(completion.reward);
+    }
+    let measuring = config.reward.get(config.eval_reward())?;
+    let mut rewards = completion.rewards.iter();
+    rewards.find(|reward| *reward.name == measuring.name)?.value
 }
 
 /// Keeps more of the end than of the start, because the end has the answer.
@@ -78,6 +89,7 @@ mod tests {
 
     #[test]
     fn long_completions_keep_their_ends_and_the_report_stays_small() {
+        let config = RunConfig::from_toml("run.name = 'r'\nmodel.source = 'hf:a/b'").unwrap();
         let mut newest = NewestCompletions::default();
         for number in 0..20 {
             let long = format!("start {number} {} end {number}", "思".repeat(4000));
@@ -92,10 +104,10 @@ mod tests {
             let mut prompt = Prompt::without_row(String::new(), text, Vec::new());
             prompt.reference = ReferenceAnswer::read(&long);
             newest.add(Arc::new(completion), Arc::new(prompt));
-            newest.report();
+            newest.report(&config);
         }
 
-        let report = newest.report();
+        let report = newest.report(&config);
         assert_eq!(report.len(), 8);
         for (one, number) in report.iter().zip(12..) {
             assert!(one.prompt.len() + one.reference_answer.len() + one.text.len() < 2500);
@@ -105,5 +117,29 @@ mod tests {
                 assert!(text.ends_with(&format!("思 end {number}")), "{text}");
             }
         }
+    }
+
+    #[test]
+    fn pure_distillation_shows_the_reward_that_only_measures() {
+        let text = "run.name = 'r'\nmodel.source = 'hf:a/b'\nteacher.source = 'hf:a/c'\n\
+                    reward = [{kind = 'accuracy', name = 'correct', weight = 0.0}]";
+        let mut config = RunConfig::from_toml(text).unwrap();
+        let wire = v1::Completion {
+            episode: Some(v1::Episode::default()),
+            finish_reason: v1::FinishReason::Length.into(),
+            ..v1::Completion::default()
+        };
+        let mut completion = Completion::new(wire).unwrap();
+        completion.judged = true;
+        completion.rewards = vec![tina_results::RewardValue {
+            name: "correct".into(),
+            value: Some(1.0),
+            ..Default::default()
+        }];
+        assert_eq!(shown_reward(&completion, &config), Some(1.0));
+
+        config.reward[0].weight = 0.5;
+        completion.reward = 0.5;
+        assert_eq!(shown_reward(&completion, &config), Some(0.5));
     }
 }

@@ -393,7 +393,7 @@ impl Reporter {
             remaining_seconds: remaining.min(left).max(0.0),
             warnings: self.warnings.clone(),
             events: self.event_log.to_vec(),
-            completions: self.completions.report(),
+            completions: self.completions.report(&self.config),
             changes: self.changes.clone(),
             ..snapshot
         };

@@ -4,7 +4,7 @@
 use tina_config::RunConfig;
 use tina_metrics::{Metric, StepRecord};
 use tina_proto::v1::PhaseTimes;
-use tina_reward::RewardKind;
+use tina_reward::{Python, RequestScope, RewardKind};
 
 use crate::{
     advice::notes::percent,
@@ -160,10 +160,7 @@ fn scoring_remedy(config: &RunConfig) -> String {
                 "More processes for the reward {name} (reward.{index}.slots, now {}) would shorten it.",
                 program.slots
             ),
-            RewardKind::Python(python) => format!(
-                "More processes for the reward {name} (reward.{index}.slots, now {}) would shorten it.",
-                python.slots
-            ),
+            RewardKind::Python(python) => python_remedy(name, index, python),
             RewardKind::Code(code) => format!(
                 "Endless loops take the longest in the reward {name}; a lower reward.{index}.timeout_s (now {}) would shorten them.",
                 code.timeout_s
@@ -184,6 +181,23 @@ fn scoring_remedy(config: &RunConfig) -> String {
             .to_owned();
     }
     remedies.join("\n")
+}
+
+/// A function that gets a whole step in one call keeps only one process busy.
+fn python_remedy(name: &str, index: usize, python: &Python) -> String {
+    let processes = format!(
+        "More processes for the reward {name} (reward.{index}.slots, now {}) would shorten it",
+        python.slots
+    );
+    let split = format!(
+        "only with reward.{index}.per=completion, which a fork can set if the function scores each \
+         completion independently"
+    );
+    match python.per {
+        Some(RequestScope::Completion) => format!("{processes}."),
+        Some(RequestScope::Step) => format!("{processes}, but {split}."),
+        None => format!("{processes}. If it takes a batch, as TRL's do, they help {split}."),
+    }
 }
 
 #[cfg(test)]
@@ -231,6 +245,24 @@ mod tests {
             "Scoring takes 90 % of the time of a step. More processes for the reward tests \
              (reward.1.slots, now 1) would shorten it."
         );
+    }
+
+    #[test]
+    fn processes_for_a_batch_function_are_suggested_together_with_smaller_calls() {
+        for (per, needs_split) in [
+            ("", true),
+            (",per='step'", true),
+            (",per='completion'", false),
+        ] {
+            let function = format!("reward=[{{kind='python',path='r.py'{per}}}]");
+            let text = advice(&step(0.5, 9.0, 0.5), &[&function]);
+            assert!(text.contains("reward.0.slots"), "{text}");
+            assert_eq!(
+                text.contains("reward.0.per=completion"),
+                needs_split,
+                "{text}"
+            );
+        }
     }
 
     #[test]
