@@ -24,7 +24,7 @@ def shared_settings(experiment: Experiment, steps: int) -> dict[str, object]:
 
 def train_further_sft(experiment: Experiment) -> dict[str, Any]:
     settings = long_sums.data_settings(experiment) | shared_settings(experiment, FURTHER_SFT_STEPS)
-    # docs/sft.md recommends a warm-up and a lower learning rate for continuing from a trained adapter.
+    # These are the defaults for continuing from a trained adapter.
     settings |= {"sft.lr": 5e-4, "sft.ramp_steps": 15}
     return experiment.train(long_sums.CONFIG, "further-sft", settings)
 

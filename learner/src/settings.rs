@@ -162,6 +162,7 @@ impl TrainSettings {
         let stages = config.stage_schedule();
         let has_teacher = config.has_teacher();
         let has_reference_adapter = config.has_reference_adapter();
+        let sft_ramp_steps = config.sft_warmup_steps();
         let RunConfig {
             algorithm, learner, ..
         } = config;
@@ -187,7 +188,7 @@ impl TrainSettings {
             eval_every: config.eval.every,
             schedule_start,
             sft_lr: sft_peak_lr,
-            sft_ramp_steps: config.sft.ramp_steps,
+            sft_ramp_steps,
             sft_gradient_filter: config.sft.gradient_filter as f32,
             sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {

@@ -53,27 +53,20 @@ fn rl_never_trains_on_samples_from_before_the_end_of_sft() {
 }
 
 #[test]
-fn a_fork_that_adds_staleness_gets_the_correction_and_a_resumed_run_a_warning() {
-    const WARNING: &str = "without importance sampling";
+fn a_fork_or_a_resumed_run_that_adds_staleness_gets_the_correction() {
     let bench = Bench::new();
     let synchronous = options(&["run.steps=2"]);
     bench.up("parent", &synchronous).finish().summary();
     let stale = options(&["run.steps=4", "algorithm.max_staleness=2"]);
 
-    for (name, flag, importance) in [
-        ("fork", "--from=runs/parent@2", "token"),
-        ("parent", "--resume", "none"),
-    ] {
+    for (name, flag) in [("fork", "--from=runs/parent@2"), ("parent", "--resume")] {
         let named = format!("run.name={name}");
         let ended = bench.run(&[&["up", "run.toml", flag, "--set", &named], &stale[..]].concat());
-        assert_eq!(ended.status, Some(0), "{}", ended.stderr);
+        assert_eq!(ended.summary()["steps"], 4);
         let stored = fs::read_to_string(bench.path(&format!("runs/{name}/config.toml"))).unwrap();
-        assert!(
-            stored.contains(&format!("importance = \"{importance}\"")),
-            "{stored}"
-        );
-        let is_warned = ended.stdout.contains(WARNING);
-        assert_eq!(is_warned, importance == "none", "{}", ended.stdout);
+        assert!(stored.contains("importance = \"token\""), "{stored}");
+        let is_announced = ended.stdout.contains("corrects for stale tokens");
+        assert!(is_announced, "{}", ended.stdout);
     }
 }
 

@@ -149,7 +149,11 @@ fn keys_that_are_removed_from_the_file_are_not_inherited_and_corrections_are() {
     let config = fs::read_to_string(bench.path("run.toml")).unwrap();
     let with_stop = config.replace("[sampling]", "[sampling]\nstop = ['z']");
     fs::write(bench.path("run.toml"), with_stop).unwrap();
-    train(&bench, "a", "--set sampling.top_k=50 --set run.max_hours=5");
+    train(
+        &bench,
+        "a",
+        "--set sampling.top_k=50 --set run.max_hours=5 --set run.keep_last=5",
+    );
     fs::write(bench.path("runs/a/corrections.jsonl"), "{}\n").unwrap();
 
     let rows = fs::read_to_string(bench.path("problems.jsonl")).unwrap();
@@ -160,8 +164,10 @@ fn keys_that_are_removed_from_the_file_are_not_inherited_and_corrections_are() {
     fs::write(bench.path("run.toml"), mixed).unwrap();
     let ended = up(&bench, "b", "--from a@3");
     ended.summary();
-    let not_inherited = "if you want them: run.max_hours = 5.0\n";
-    assert!(ended.stdout.contains(not_inherited), "{}", ended.stdout);
+    let not_inherited = "if you want them: run.keep_last = 5\n";
+    for words in [not_inherited, "the run keeps run.max_hours = 5.0;"] {
+        assert!(ended.stdout.contains(words), "{}", ended.stdout);
+    }
 
     let stored = fs::read_to_string(bench.path("runs/b/config.toml")).unwrap();
     assert!(

@@ -132,7 +132,8 @@ fn the_first_format_is_used_unless_a_setting_asks_for_other_examples() {
         ("sft.all_turns=true", false),
         ("reward=[{kind='external', command=['true']}]", false),
     ] {
-        let sets = ["run.name=r", "data.limit=2", setting].map(str::to_owned);
+        let sets =
+            ["run.name=r", "data.limit=2", "sft.all_turns=false", setting].map(str::to_owned);
         let config = load_config(&bench.path("run.toml"), &sets).unwrap();
         let mut model = open_text(&ModelSource::Folder(bench.path("model"))).unwrap();
         let renderer = PromptRenderer::new(&config, &mut model).unwrap();

@@ -187,7 +187,7 @@ mod tests {
             let section = format!("[{in_file}]\nsteps = 3\nramp_steps = 2\n");
             for in_override in NAMES {
                 let config = parse(&section, &[format!("{in_override}.steps=5")]).unwrap();
-                assert_eq!((config.sft.steps, config.sft.ramp_steps), (5, 2));
+                assert_eq!((config.sft.steps, config.sft.ramp_steps), (5, Some(2)));
                 let config = parse(&section, &[format!("{in_override}={{steps=4}}")]).unwrap();
                 assert_eq!(config.sft.steps, 4);
             }
@@ -210,7 +210,10 @@ mod tests {
             let stored = Settings::resolve(&path, None, &sets, Start::New, |_, _| {}).unwrap();
             let resumed = Settings::resolve(&path, None, &[], Start::Resume(&stored), |_, _| {});
             let sft = resumed.unwrap().config.sft;
-            assert_eq!((sft.steps, sft.ramp_steps, sft.lr), (5, 2, Some(0.25)));
+            assert_eq!(
+                (sft.steps, sft.ramp_steps, sft.lr),
+                (5, Some(2), Some(0.25))
+            );
         }
     }
 

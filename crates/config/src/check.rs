@@ -123,7 +123,8 @@ fn check_sft(config: &RunConfig, reader: &mut ConfigReader) {
             reader.error_at(key, message);
         }
     }
-    let has_own_schedule = sft.lr.is_some() || sft.ramp_steps > 0 || sft.min_lr_ratio < 1.0;
+    let has_own_schedule =
+        sft.lr.is_some() || config.sft_warmup_steps() > 0 || sft.min_lr_ratio < 1.0;
     if sft.shared_schedule && has_own_schedule {
         let message = "replaces sft.lr, sft.warmup_steps and sft.min_lr_ratio; remove them, and set \
                        the schedule in [learner]";

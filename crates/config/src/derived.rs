@@ -6,6 +6,8 @@ use super::{AlgorithmSection, Importance, RunConfig};
 /// The default maximum completion length in tokens. It applies until a default has been derived
 /// from the model.
 const MAX_TOKENS: u32 = 512;
+/// The longest default warm-up of SFT on a trained adapter.
+const MAX_SFT_WARMUP_STEPS: u64 = 15;
 pub use tina_model_files::MICRO_BATCH_TOKENS;
 
 /// The defaults that were derived from a model.
@@ -13,7 +15,7 @@ pub use tina_model_files::MICRO_BATCH_TOKENS;
 pub struct Derived {
     /// The default of `learner.lr` for a new adapter. SFT's default is a multiple of it.
     pub lr: f64,
-    /// The default of `learner.lr` if RL starts from a trained adapter.
+    /// The default of `learner.lr` if training starts from a trained adapter.
     pub trained_adapter_lr: f64,
     /// The default of `sampling.max_tokens`.
     pub max_tokens: u32,
@@ -70,13 +72,30 @@ impl RunConfig {
         self.learner.lr = Some(lr);
 
         if has_sft && !is_rate_of_sft && self.sft.lr.is_none() {
+            let base_lr = if self.lora.init_from.is_some() {
+                derived.trained_adapter_lr
+            } else {
+                derived.lr
+            };
             // The product of decimal fractions is inexact, and the stored config should be readable.
-            let product = self.sft_lr_factor() * derived.lr;
+            let product = self.sft_lr_factor() * base_lr;
             let sft_lr = format!("{product:.6e}").parse().unwrap_or(product);
             filled.push(format!("sft.lr = {sft_lr:e}"));
             self.sft.lr = Some(sft_lr);
         }
         filled
+    }
+
+    /// Returns the steps of SFT's learning-rate warm-up. A trained adapter needs some, because the first
+    /// update of a new optimiser moves every weight by the full rate, however small its gradient is.
+    pub fn sft_warmup_steps(&self) -> u64 {
+        if let Some(steps) = self.sft.ramp_steps {
+            return steps;
+        }
+        if self.lora.init_from.is_none() || self.sft.shared_schedule {
+            return 0;
+        }
+        self.sft.steps.div_ceil(2).min(MAX_SFT_WARMUP_STEPS)
     }
 
     /// Derives `eval.max_tokens` and the length limits of rewards from `sampling.max_tokens`.

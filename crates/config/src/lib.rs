@@ -654,7 +654,7 @@ impl RunConfig {
         }
         self.eval.problems.get_or_insert(self.data.held_out);
         self.eval.top_p.get_or_insert(self.sampling.top_p);
-        // The stored config then keeps the correction, even if the run resumes with another staleness.
+        self.sft.ramp_steps = Some(self.sft_warmup_steps());
         self.algorithm.importance = Some(self.algorithm.importance());
         self.apply_backend();
         self.fill_ranks();

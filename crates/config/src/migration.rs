@@ -62,10 +62,12 @@ fn pin_former_behaviour(config: &mut Table) {
     {
         data.entry("pass_rate_policy").or_insert_with(base);
     }
-    if let Some(Value::Table(sft)) = config.get_mut(Spelling::Stored.section("sft"))
-        && sft.get("steps").and_then(Value::as_integer) > Some(0)
-    {
-        sft.entry("evaluate").or_insert(false.into());
+    if let Some(Value::Table(sft)) = config.get_mut(Spelling::Stored.section("sft")) {
+        sft.entry("all_turns").or_insert(false.into());
+        sft.entry("ramp_steps").or_insert(0.into());
+        if sft.get("steps").and_then(Value::as_integer) > Some(0) {
+            sft.entry("evaluate").or_insert(false.into());
+        }
     }
 }
 

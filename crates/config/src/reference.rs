@@ -138,10 +138,11 @@ const FOLLOWING: [&str; 6] = [
     "eval.reward",
 ];
 
-/// Returns, as TOML, the default of a key that has another one in pipelined training.
-fn synchronous_default(key: &str) -> Option<String> {
+/// Returns, as TOML, the default of a key that has another one in pipelined training, or with a trained adapter.
+fn usual_default(key: &str) -> Option<String> {
     match key {
         "algorithm.importance" => Some(format!("{:?}", Importance::None.as_str())),
+        "sft.warmup_steps" => Some("0".to_owned()),
         "rollout.slots" => Some(DEFAULT_SLOTS.to_string()),
         _ => None,
     }
@@ -175,7 +176,7 @@ impl RunConfig {
                 let (key, value) = (format!("{section}.{name}"), value.to_string());
                 let default = known.iter().find(|info| info.name == name);
                 let default = default.and_then(|info| info.default.clone());
-                let default = default.or_else(|| synchronous_default(&key));
+                let default = default.or_else(|| usual_default(&key));
                 let follows =
                     FOLLOWING.contains(&&*key) || (section.starts_with("reward") && name == "name");
                 all.push(SetKey {
@@ -261,7 +262,7 @@ mod tests {
     /// the list would prevent runs that changed it from resuming.
     #[test]
     fn the_keys_that_may_change_on_resume_are_fixed() {
-        let expected = "algorithm.max_staleness data.epochs environment.model_names eval.after eval.before eval.every eval.examples eval.max_tokens eval.patience \
+        let expected = "algorithm.importance algorithm.max_staleness data.epochs environment.model_names eval.after eval.before eval.every eval.examples eval.max_tokens eval.patience \
             eval.samples eval.suite_dir eval.suite_prompt eval.suites eval.temperature eval.top_p learner.checkpoint_every learner.device \
             learner.full_entropy learner.keep_checkpoints learner.max_logprob_mismatch learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
             learner.ranks_listen learner.schedule_steps learner.warmup_steps model.backend reward.input_price \

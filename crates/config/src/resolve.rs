@@ -20,9 +20,10 @@ use tina_config_schema::{
 };
 
 use crate::{
-    ChangeRule, Check, Choices, ConfigError, RunConfig, SettingOrigin, aliases, change_rule,
-    changes::key_info, check, documented_key, escapes, files::ConfigFiles, invalid_config,
-    live::LiveValues, migration::former_defaults, retain_keys, value_at,
+    ChangeRule, Check, Choices, ConfigError, Importance, RunConfig, SettingOrigin, aliases,
+    change_rule, changes::key_info, check, documented_key, escapes, files::ConfigFiles,
+    invalid_config, limit::is_limit_or_price, live::LiveValues, migration::former_defaults,
+    retain_keys, value_at,
 };
 
 /// Either key limits a run's length, so an inherited one would defeat the other one.
@@ -131,7 +132,7 @@ pub(crate) fn resolve(
         origins: origins(&root, &in_files, &choices_by_file, start),
     };
 
-    fill_derived_keys(&mut config, owner, start);
+    fill_derived_keys(&mut config, &choices, owner, start);
     check::check(&config, &mut reader);
     check(&config, &mut reader);
     if !reader.errors.is_empty() {
@@ -141,13 +142,24 @@ pub(crate) fn resolve(
 }
 
 /// Fills in the keys that follow from others, and keeps those that an earlier run has settled.
-fn fill_derived_keys(config: &mut RunConfig, owner: Option<&Settings>, start: Start<'_>) {
+fn fill_derived_keys(
+    config: &mut RunConfig,
+    choices: &Choices,
+    owner: Option<&Settings>,
+    start: Start<'_>,
+) {
+    // A run that becomes pipelined needs a correction. One that becomes synchronous keeps its own,
+    // because its open steps may have stale completions.
+    if !choices.contains("algorithm.importance") {
+        let importance = &mut config.algorithm.importance;
+        importance.take_if(|importance| *importance == Importance::None);
+    }
     config.fill_dependent_keys();
     if let Some(owner) = owner {
         keep_only_reward(config, owner);
     }
     if let Start::Fork { parent, step } = start {
-        keep_past_sft_rate(config, parent, step);
+        keep_past_sft_rate(config, choices, parent, step);
     }
 }
 
@@ -343,16 +355,26 @@ fn keep_only_reward(config: &mut RunConfig, owner: &Settings) {
     }
 }
 
-/// If all SFT steps are inherited, an `sft.lr` that followed the fork's `learner.lr` would misstate them.
-fn keep_past_sft_rate(config: &mut RunConfig, parent: &Settings, step: u64) {
+/// If all SFT steps are inherited, a schedule that was derived again would misstate them. That happens
+/// if it follows the fork's `learner.lr`, or if the parent's release had other defaults for a trained adapter.
+fn keep_past_sft_rate(config: &mut RunConfig, choices: &Choices, parent: &Settings, step: u64) {
     let is_past = config.stage_schedule().has_finished_sft(step) && !config.sft.shared_schedule;
-    if is_past && config.learner.lr.is_some() && !parent.choices.contains("sft.lr") {
+    if !is_past {
+        return;
+    }
+
+    let may_differ = config.learner.lr.is_some() || config.lora.init_from.is_some();
+    if may_differ && !parent.choices.contains("sft.lr") {
         config.sft.lr = config.sft.lr.or(parent.config.sft.lr);
+    }
+    let is_chosen = |choices: &Choices| choices.contains("sft.warmup_steps");
+    if config.has_sft() && !is_chosen(choices) && !is_chosen(&parent.choices) {
+        config.sft.ramp_steps = parent.config.sft.ramp_steps;
     }
 }
 
 fn is_inherited(path: &str) -> bool {
-    change_rule(path).is_none_or(ChangeRule::is_inherited)
+    change_rule(path).is_none_or(ChangeRule::is_inherited) || is_limit_or_price(path)
 }
 
 fn is_section(path: &str) -> bool {

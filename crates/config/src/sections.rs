@@ -669,8 +669,9 @@ section! {
         /// Importance sampling correction for off-policy tokens (see max_staleness). The clipped
         /// ratio is then relative to the learner's policy at the start of the step, and the weight
         /// is the ratio of that policy to the behaviour policy, per token (`token`) or per
-        /// completion (`sequence`). `none`: no weights. Unset: `token` if a run starts with
-        /// max_staleness above 0, else `none`.
+        /// completion (`sequence`). `none`: no weights. Unset: `token` once
+        /// max_staleness has been above 0, else `none`.
+        #[change = Resume]
         importance: Option<Importance> = None;
         /// Upper limit of an importance weight.
         #[range = 1.0..=1e6]
@@ -758,19 +759,19 @@ section! {
         /// 72` becomes `The answer is 72.`
         solution_field: Option<String> = None;
         /// Train on every assistant message of a conversation. false: only on the last one.
-        all_turns: bool = false;
+        all_turns: bool = true;
         /// Peak learning rate of SFT. Unset: twice learner.lr, or ten times learner.lr if
-        /// min_lr_ratio is below 1. If learner.lr is unset too, its default for a new adapter counts.
+        /// min_lr_ratio is below 1. If learner.lr is unset too, its default for a new adapter counts,
+        /// or a third of that with lora.init_from.
         #[live = true]
         #[reload = Nobody]
         #[range = positive_to(1.0)]
         lr: Option<f64> = None;
-        /// Steps of learning-rate warm-up at the start of SFT. Set it above 0 when starting from a
-        /// trained adapter (lora.init_from), or the first step undoes much of that adapter's
-        /// training.
+        /// Steps of learning-rate warm-up at the start of SFT. Unset: 0, or with lora.init_from half of
+        /// sft.steps, up to 15.
         #[unit = "steps"]
         #[renamed_to = "warmup_steps"]
-        ramp_steps: u64 = 0;
+        ramp_steps: Option<u64> = None;
         /// Final learning rate of SFT's linear decay, as a fraction of `lr`. 1: the rate is
         /// constant.
         #[range = 0.0..=1.0]

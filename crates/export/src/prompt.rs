@@ -82,7 +82,7 @@ impl ExportPrompt {
         let system = shared(requests().map(ChatRequest::system)).flatten();
         let tools = shared(requests().map(|request| &request.tools));
         let has_tools = requests().any(|request| !request.tools.is_empty());
-        let is_single_turn = !config.sft.all_turns && !requests().any(ChatRequest::has_history);
+        let is_single_turn = !requests().any(ChatRequest::has_history);
         Self {
             carried: RunPrompt {
                 // Without an instruction the model is a chat model, and tool results need their calls.

@@ -19,6 +19,7 @@ use tina_run::{
     },
     provenance::{PROVENANCE_FILE, Provenance},
     sampling::eval_sampling_params,
+    settings_history::SettingsHistory,
 };
 
 use crate::{
@@ -206,10 +207,22 @@ impl<'a> ExportSource<'a> {
 
     fn prompt(&self, model: Option<&mut TextModel>) -> Result<ExportPrompt, ExportError> {
         let mut prompt = ExportPrompt::read(&self.config, self.run.as_ref(), model, self.note)?;
-        if self.options.keep_history {
+        if self.options.keep_history || self.declares_conversations()? {
             prompt.carried.drops_history = false;
         }
         Ok(prompt)
+    }
+
+    /// A config that asks for `sft.all_turns` has conversations, even if no held-out example is one.
+    fn declares_conversations(&self) -> Result<bool, ExportError> {
+        let Some(run) = &self.run else {
+            return Ok(false);
+        };
+        let Some(journal) = run.journal() else {
+            return Ok(false);
+        };
+        let choices = SettingsHistory::read(journal, run.folder())?.choices;
+        Ok(self.config.sft.all_turns && choices.contains("sft.all_turns"))
     }
 
     /// Copies the adapter, and writes the chat template beside it if the base model is available.

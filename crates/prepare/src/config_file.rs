@@ -70,6 +70,9 @@ pub fn resolve_settings(
         ));
     }
     if let Some(earlier) = &earlier {
+        if let Some(note) = kept_limits_note(&earlier.config, &settings.config) {
+            notify(&note);
+        }
         if let StartFrom::Run(run_dir) = from {
             report_resumed(run_dir, &earlier.config, &settings.config, &notify)?;
         }
@@ -117,7 +120,22 @@ fn report_resumed(
     Ok(())
 }
 
-/// Names the overrides of the `earlier` start that a fork inherits, and those that are lost, such as a budget.
+/// A limit stays even if the user has removed it from the config file, which they need to know.
+fn kept_limits_note(was: &RunConfig, is: &RunConfig) -> Option<String> {
+    let kept = list_keys(is, |key| match key {
+        "run.max_hours" => was.run.max_hours == is.run.max_hours,
+        "cost.budget_usd" => was.cost.budget_usd == is.cost.budget_usd,
+        _ => false,
+    });
+    if kept.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the run keeps {kept}; --set changes a limit, and the value {{unset=true}} removes it"
+    ))
+}
+
+/// Names the overrides of the `earlier` start that a fork inherits, and those that are lost, such as a tracker.
 fn report_inherited(
     from: StartFrom<'_>,
     earlier: &Settings,

@@ -1,6 +1,7 @@
 //! The steps of preparing a new, resumed or forked training run, in the order in which they are taken.
 
 use tina_config::{Choices, Importance, RunConfig};
+use tina_model::Dtype;
 use tina_run::{StopRequests, folder::RunFolder, fork::ForkSource, journal};
 use tokio::sync::watch;
 
@@ -82,7 +83,7 @@ impl StartOptions {
         let mut inputs = run_unless_stopped(shutdown, load).await?;
 
         derive_defaults(&mut inputs.config, &inputs.text, &inputs.data, &note);
-        uncorrected_staleness(&inputs.config, earlier).map(&note);
+        added_correction(&inputs.config, earlier).map(&note);
         Ok(inputs)
     }
 
@@ -123,6 +124,9 @@ impl StartOptions {
 
         let longest = inputs.data.longest_prompt() + config.max_tokens() as usize;
         weight_type::select_quantization(config, model, longest, begun_with, &fallbacks).map(&note);
+        if self.launch && self.config.model.dtype == Dtype::Auto && begun_with.is_none() {
+            weight_type::check_free_memory(config, model, longest, &fallbacks)?;
+        }
         Ok(fallbacks)
     }
 
@@ -166,19 +170,15 @@ impl StartOptions {
     }
 }
 
-/// Warns if a synchronous run resumes with staleness. It keeps its `algorithm.importance`, whereas a
-/// new run would get a correction.
-fn uncorrected_staleness(config: &RunConfig, earlier: &EarlierStart) -> Option<String> {
-    let was_synchronous = earlier.settings.latest()?.algorithm.max_staleness == 0;
-    let algorithm = &config.algorithm;
-    let is_uncorrected = algorithm.max_staleness > 0 && algorithm.importance() == Importance::None;
-    if !was_synchronous || !is_uncorrected {
+/// Tells the user that a run which becomes pipelined also gets another loss.
+fn added_correction(config: &RunConfig, earlier: &EarlierStart) -> Option<String> {
+    let was = earlier.settings.latest()?.algorithm.importance();
+    let is = config.algorithm.importance();
+    if was != Importance::None || is == Importance::None {
         return None;
     }
     Some(format!(
-        "the run was synchronous, and goes on with algorithm.max_staleness = {} but without importance \
-         sampling. A fork (--from) gets that correction by default; --set algorithm.max_staleness=0 \
-         keeps the run on-policy",
-        algorithm.max_staleness
+        "from now on, importance sampling corrects for stale tokens (algorithm.importance = {})",
+        is.as_str()
     ))
 }

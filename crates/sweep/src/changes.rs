@@ -122,7 +122,7 @@ fn may_change(change: &SettingChange, stored: &RunConfig, fresh: &RunConfig) -> 
         "eval.patience" => fresh.eval.patience == 0 || (1..fresh.eval.patience).contains(&patience),
         // The table has only the last evaluation, but the others decide on early stopping.
         "eval.every" | "eval.before" => patience == 0,
-        "algorithm.max_staleness" => false,
+        "algorithm.importance" | "algorithm.max_staleness" => false,
         key if key.starts_with("eval.") || SCHEDULE_KEYS.contains(&key) => false,
         _ => change.rule().is_resumable(),
     }

@@ -154,14 +154,80 @@ fn a_new_length_replaces_the_inherited_one_in_either_unit() {
 }
 
 #[test]
-fn a_resumed_run_keeps_what_it_has_derived() {
+fn a_resumed_run_corrects_for_added_staleness_unless_the_user_has_declined() {
+    let importance = |settings: &Settings| settings.config.algorithm.importance();
+    let stale = "algorithm.max_staleness=4";
     let earlier = from_file(REWARDS, "", Start::New);
-    let resumed = from_file(
-        REWARDS,
-        "algorithm.max_staleness=4",
-        Start::Resume(&earlier),
-    );
-    assert_eq!(resumed.config.algorithm.importance().as_str(), "none");
+    let resumed = from_file(REWARDS, stale, Start::Resume(&earlier));
+    assert_eq!(importance(&resumed), Importance::Token);
+    let of_folder = from_folder(&earlier, stale, Start::Resume(&earlier));
+    assert_eq!(importance(&of_folder), Importance::Token);
+
+    // The open steps may still have stale completions.
+    let synchronous = from_file(REWARDS, "", Start::Resume(&resumed));
+    assert_eq!(importance(&synchronous), Importance::Token);
+
+    let declined = from_file(REWARDS, "algorithm.importance=none", Start::New);
+    let resumed = from_file(REWARDS, stale, Start::Resume(&declined));
+    assert_eq!(importance(&resumed), Importance::None);
+}
+
+#[test]
+fn limits_and_prices_are_inherited_until_they_are_changed_or_unset() {
+    let judge =
+        "reward = [{kind = 'judge', url = 'http://127.0.0.1:1/v1', criteria = ['Is it kind?']}]";
+    let limits = "run.max_hours=2 cost.budget_usd=9 cost.usd_per_hour=3 reward.0.input_price=0.5";
+    let in_file =
+        format!("run.max_hours = 2\ncost = {{budget_usd = 9, usd_per_hour = 3}}\n{judge}");
+    let of_file = from_file(&in_file, "reward.0.input_price=0.5", Start::New);
+    let of_overrides = from_file(judge, limits, Start::New);
+
+    for first in [&of_file, &of_overrides] {
+        let second = from_file(judge, "", Start::Resume(first));
+        let third = from_file(judge, "", Start::Resume(&second));
+        assert_eq!(third.config, first.config);
+
+        let raised = from_file(judge, "cost.budget_usd=12", Start::Resume(&third));
+        let sets = "run.max_hours={unset=true}";
+        let unset = from_file(judge, sets, Start::Resume(&raised));
+        let last = from_file(judge, "", Start::Resume(&unset)).config;
+        assert_eq!(
+            (last.run.max_hours, last.cost.budget_usd),
+            (None, Some(12.0))
+        );
+    }
+    let fork = from_file(judge, "", fork_of(&of_overrides));
+    assert_eq!(fork.config, of_overrides.config);
+}
+
+#[test]
+fn sft_starts_gently_on_a_trained_adapter() {
+    let schedule =
+        |settings: &Settings| (settings.config.sft_lr(), settings.config.sft_warmup_steps());
+    let new = |sets: &str| from_file(REWARDS, sets, Start::New);
+    assert_eq!(schedule(&new("sft.steps=40")), (6e-4, 0));
+    for (sets, expected) in [
+        ("sft.steps=40", (2e-4, 15)),
+        ("sft.steps=5", (2e-4, 3)),
+        ("sft.steps=40 sft.warmup_steps=0 sft.lr=0.5", (0.5, 0)),
+    ] {
+        let trained = new(&format!("lora.init_from=/ {sets}"));
+        assert_eq!(schedule(&trained), expected, "{sets}");
+    }
+    let shared = new("lora.init_from=/ sft.steps=40 sft.shared_schedule=true");
+    assert_eq!(shared.config.sft_warmup_steps(), 0);
+
+    // A run that has derived another schedule keeps it, and so does a fork after its SFT steps.
+    let mut earlier = new("lora.init_from=/ sft.steps=40");
+    earlier.config.sft.lr = Some(6e-4);
+    earlier.config.sft.ramp_steps = Some(0);
+    let fork = Start::Fork {
+        parent: &earlier,
+        step: 40,
+    };
+    for start in [Start::Resume(&earlier), fork] {
+        assert_eq!(schedule(&from_file(REWARDS, "", start)), (6e-4, 0));
+    }
 }
 
 #[test]

@@ -184,7 +184,7 @@ impl Draft {
             more += &format!("# Steps of learning-rate warm-up.\nwarmup_steps = {warmup_steps}\n");
         }
         if self.all_turns {
-            more += "# Every assistant message of a conversation is trained on, not only the last.\nall_turns = true\n";
+            more += "# Every assistant message of a conversation is trained on. false: only the last.\nall_turns = true\n";
         }
         more += "# Uncomment this for faster steps on a CPU, which may cost accuracy (docs/keys.md).\n\
                  # gradient_filter = 0.002\n";

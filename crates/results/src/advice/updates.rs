@@ -91,7 +91,7 @@ pub(super) fn logprob_mismatch(history: &History<'_>) -> Option<Note> {
     }
     let cause = if is_stale {
         "training is off-policy. Lower algorithm.max_staleness, or correct for it with importance \
-         sampling (algorithm.importance, which a fork can change)."
+         sampling (algorithm.importance)."
     } else if config.lora.dropout > 0.0 {
         "no sample is stale, but only the learner applies lora.dropout. Lower it. If the difference \
          stays, run `tina doctor` on each machine."
