@@ -19,11 +19,12 @@ use tina_prepare::{
     settle_steps, sft_examples,
 };
 use tina_run::{
+    ProgramIdentity,
     folder::{JOURNAL_FILE, RunFolder},
     journal::{self, JournalReader},
 };
 use tina_run_store::StoredRun;
-use tina_scoring::TestCheck;
+use tina_scoring::{ProgramSnapshot, TestCheck};
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, timeout},
@@ -105,6 +106,7 @@ async fn train(
         options.choices,
         fork,
         measured.copies,
+        read_programs(&inputs.config, caller.as_ref()),
     );
 
     let prepared = PreparedRun {
@@ -144,6 +146,17 @@ fn settle_data(
     inputs.data.continue_after(earlier_steps(earlier));
     settle_steps(&mut inputs.config, &inputs.data, note);
     Ok(inherited)
+}
+
+/// Only a script can tell the code of its reward functions.
+fn read_programs(config: &RunConfig, caller: Option<&Caller>) -> ProgramSnapshot {
+    let mut snapshot = ProgramSnapshot::take(config);
+    let digests = caller.iter().flat_map(|one| &one.options.reward_digests);
+    for ((at, reward), digest) in config.reward.iter().enumerate().zip(digests) {
+        let entry = ProgramIdentity::entry_name(&reward.name, &format!("reward.{at}.name"));
+        snapshot.identity.insert(entry, digest.clone());
+    }
+    snapshot
 }
 
 fn stored_run(options: &StartOptions) -> StoredRun {
@@ -210,7 +223,11 @@ async fn filter_examples(
     let of_fork;
     if let Some(source) = &options.fork {
         let parent = Parent::open(source, earlier)?;
-        if !parent.keeps_pass_rates(config) || !are_inherited(policy, &inputs.data)? {
+        let has_other_rows = inputs.record.changed_rows_warning().is_some();
+        if has_other_rows
+            || !parent.keeps_pass_rates(config)
+            || !are_inherited(policy, &inputs.data)?
+        {
             policy.earlier_run = None;
             if source.step > 0 && config.data.pass_rate_policy == FrozenPolicy::Initial {
                 of_fork = InitialAdapter::from_parent(config, parent.adapter()?);

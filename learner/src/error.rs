@@ -53,6 +53,11 @@ pub enum LearnerError {
         folder: PathBuf,
         source: Box<ModelError>,
     },
+    #[error(
+        "{key} has other weights than the teacher that the run began with. Restore them, or continue with the \
+         new teacher in a fork (--from)"
+    )]
+    ChangedTeacher { key: &'static str },
     #[error("teacher.key_env: {0}")]
     TeacherKey(#[source] tina_http_client::openai::MissingKey),
     #[error("teacher.source: {0}")]

@@ -7,7 +7,7 @@ use tina_config::{
     Reload, RewardAggregation, RunConfig, StageSchedule,
 };
 use tina_model::{BackendNeeds, BatchSizes, Dtype, LoraConfig, ModelSource};
-use tina_proto::v1::RunSpec;
+use tina_proto::v1::{RunSpec, TeacherIdentity};
 use tina_trainer::{
     AdamW, Loss, Muon, Optimizer,
     loss::{Aggregation, recipe},
@@ -123,6 +123,7 @@ impl Settings {
                 policy: spec.policy_beginning.clone(),
                 teacher: spec.teacher_beginning.clone(),
             };
+            teacher.identity = spec.teacher.clone().unwrap_or_default();
         }
         Ok(Self {
             run_id: spec.run_id.clone(),
@@ -194,6 +195,7 @@ impl TrainSettings {
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
                 prefixes: PromptPrefixes::default(),
+                identity: TeacherIdentity::default(),
             }),
             memory: learner.memory_mb.map(|mb| mb as usize * 1_000_000),
             probe,

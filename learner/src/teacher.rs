@@ -8,10 +8,14 @@ mod server;
 
 use std::{mem, path::Path, sync::Arc};
 
-use tina_base::device::DeviceName;
+use tina_base::{
+    device::DeviceName,
+    digest::{hex, sha256},
+};
 use tina_config::{PromptPrefixes, TeacherSection};
 use tina_http_client::openai::OpenAiServer;
 use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, ModelSource};
+use tina_proto::v1::TeacherIdentity;
 use tina_trainer::{
     ForwardOutput, FrozenModel, TrainError, Trainer, TrainingSequence,
     loss::{Distillation, TeacherLogProbs},
@@ -38,6 +42,7 @@ const DEFAULT_BETA: f64 = 1.0;
 pub struct TeacherSettings {
     pub section: TeacherSection,
     pub prefixes: PromptPrefixes,
+    pub identity: TeacherIdentity,
 }
 
 /// The settings of the loss on the teacher's top tokens.
@@ -201,6 +206,11 @@ impl Teacher {
                 };
                 let source = name.parse().map_err(LearnerError::TeacherSource)?;
                 let files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;
+                check_weights(
+                    "teacher.source",
+                    settings.identity.model_digest.as_ref(),
+                    &files.digest,
+                )?;
                 Arc::new(Decoder::load_verified(&files, &options)?)
             }
         };
@@ -216,7 +226,11 @@ impl Teacher {
         }
 
         let adapter = match &section.adapter {
-            Some(folder) => Some(load_adapter(Path::new(folder), &decoder)?),
+            Some(folder) => Some(load_adapter(
+                Path::new(folder),
+                &settings.identity,
+                &decoder,
+            )?),
             None => None,
         };
         if section.source.is_some() {
@@ -326,13 +340,37 @@ impl Teacher {
     }
 }
 
-fn load_adapter(path: &Path, decoder: &Decoder) -> Result<Adapter, LearnerError> {
-    AdapterFolder::open(path)
-        .and_then(|folder| folder.load(decoder.config(), decoder.device()))
-        .map_err(|error| LearnerError::TeacherAdapter {
-            folder: path.to_owned(),
-            source: Box::new(error),
-        })
+/// Takes the run's copy of the adapter, unless that is on another machine.
+fn load_adapter(
+    given: &Path,
+    identity: &TeacherIdentity,
+    decoder: &Decoder,
+) -> Result<Adapter, LearnerError> {
+    let copy = identity.adapter_copy.as_ref().map(Path::new);
+    let path = copy.filter(|copy| copy.is_dir()).unwrap_or(given);
+    let unusable = |error| LearnerError::TeacherAdapter {
+        folder: path.to_owned(),
+        source: Box::new(error),
+    };
+
+    let folder = AdapterFolder::open(path).map_err(unusable)?;
+    let digest = hex(&sha256(&folder.weights));
+    check_weights("teacher.adapter", identity.adapter_digest.as_ref(), &digest)?;
+    folder
+        .load(decoder.config(), decoder.device())
+        .map_err(unusable)
+}
+
+/// `recorded` is `None` if the coordinator's machine lacks the files.
+fn check_weights(
+    key: &'static str,
+    recorded: Option<&String>,
+    found: &str,
+) -> Result<(), LearnerError> {
+    if recorded.is_some_and(|recorded| recorded != found) {
+        return Err(LearnerError::ChangedTeacher { key });
+    }
+    Ok(())
 }
 
 fn for_ranks(adapter: Adapter) -> Result<RankAdapter, LearnerError> {

@@ -76,6 +76,7 @@ class RunOptions:
     batches: Path | None
     # If this is set, the script writes the prompts, and a conversation has at most this many tokens.
     episode_tokens: int | None
+    reward_digests: Sequence[str]
     score: Callable[[Event], Scores]
     play: Callable[[Rollout], EpisodeResults]
     hub_variables: Mapping[str, str]
@@ -90,6 +91,7 @@ class Run:
         command += ["--resume"] if options.resume else []
         command += [f"--batches={options.batches}"] if options.batches else []
         command += [f"--episode-tokens={options.episode_tokens}"] if options.episode_tokens else []
+        command += [f"--reward-digest={digest}" for digest in options.reward_digests]
         # This is the number of finished steps.
         self.step = 0
         self._options = options

@@ -172,7 +172,7 @@ impl Worker {
                 self.stored =
                     StoredAdapters::open(&run.config.run, &options.coordinator.url).map(Arc::new);
                 let links = self.links.clone();
-                self.model_task = Some(tokio::spawn(obtain_and_load(run, offer, options, links)));
+                self.model_task = Some(tokio::spawn(obtain_and_load(run, *offer, options, links)));
             }
             Action::Fetch {
                 version,

@@ -30,7 +30,7 @@ pub(crate) enum Action {
         run: Arc<ParsedRunSpec>,
         /// The coordinator's settings for the number of concurrent sequences and for KV cache
         /// memory.
-        offer: WorkerWelcome,
+        offer: Box<WorkerWelcome>,
     },
     /// Fetch this adapter and prepare it for the engine, then call [`WorkerState::fetched`].
     Fetch {
@@ -212,7 +212,10 @@ impl WorkerState {
             offer: Box::new(offer.clone()),
         };
         if !under_way {
-            actions.push(Action::LoadModel { run, offer });
+            actions.push(Action::LoadModel {
+                run,
+                offer: Box::new(offer),
+            });
         }
     }
 
@@ -223,7 +226,7 @@ impl WorkerState {
         {
             return vec![Action::LoadModel {
                 run: run.clone(),
-                offer: WorkerWelcome::clone(offer),
+                offer: offer.clone(),
             }];
         }
 

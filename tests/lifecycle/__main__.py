@@ -15,6 +15,7 @@ from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from one_change import OneChange
 from schema import parse_keys
 from sequence import Sequence
 from shell import Shell
@@ -31,6 +32,7 @@ def seed_range(text: str) -> range:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python3 tests/lifecycle", description=__doc__)
     parser.add_argument("seeds", nargs="+", type=seed_range, help="a seed, or FIRST..END without END")
+    parser.add_argument("--one-change", action="store_true", help="instead change one input, as one_change.py says")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="sequences that run at once")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="begin no sequence after this time")
     parser.add_argument("--timeout", type=float, default=180, help="seconds after which a command counts as hung")
@@ -57,14 +59,14 @@ class Campaign:
         (folder / "inputs").mkdir()
         subprocess.run([sys.executable, WRITE_INPUTS], cwd=folder / "inputs", check=True)
 
-    def play(self, seed: int) -> Sequence | None:
+    def play(self, seed: int) -> Sequence | OneChange | None:
         if time.monotonic() > self.deadline:
             return None
         shell = Shell(self.folder / str(seed), self.programs, self.options.timeout)
         shutil.copytree(self.folder / "inputs", shell.folder)
         shell.script.append(f'cd "$(mktemp -d)" && python3 {shlex.quote(WRITE_INPUTS)}')
 
-        sequence = Sequence(seed, shell, self.keys)
+        sequence = OneChange(seed, shell) if self.options.one_change else Sequence(seed, shell, self.keys)
         try:
             sequence.play()
         except (OSError, ValueError, LookupError, TypeError, sqlite3.Error, subprocess.SubprocessError) as error:
@@ -81,14 +83,14 @@ class Campaign:
         return sequence
 
 
-def describe(sequence: Sequence) -> str:
+def describe(sequence: Sequence | OneChange) -> str:
     lines = [f"# Seed {sequence.seed} {'failed' if sequence.violations else 'passed'}.", *sequence.shell.script]
     for output in dict.fromkeys(sequence.violations.values()):
         lines += ["# The output before a violation:", textwrap.indent(output.rstrip(), "# | ")]
     return "\n".join(lines) + "\n"
 
 
-def summarise(sequences: list[Sequence]) -> None:
+def summarise(sequences: list[Sequence | OneChange]) -> None:
     seeds = defaultdict(list)
     counts: Counter[str] = Counter()
     for sequence in sequences:

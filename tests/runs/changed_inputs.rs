@@ -220,12 +220,10 @@ fn an_export_never_replaces_what_it_is_made_from() {
 #[test]
 fn a_resumed_run_notices_another_teacher_and_other_fields_for_its_rewards() {
     let bench = trained();
-    let student = "up run.toml --set run.name=s --set teacher.adapter=runs/r/adapters/latest";
+    bench.copy("runs/r/adapters/000002", "teacher");
+    let student = "up run.toml --set run.name=s --set teacher.adapter=teacher";
     succeed(&bench, &format!("{student} --stop-after 1"));
-    succeed(
-        &bench,
-        "up run.toml --set run.name=r --set run.steps=4 --resume",
-    );
+    bench.copy("runs/r/adapters/000003/.", "teacher");
     assert_refused(&bench, &format!("{student} --resume"), "teacher.adapter");
 
     let rows = read(&bench, "problems.jsonl");

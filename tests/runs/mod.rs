@@ -10,6 +10,7 @@ mod long_runs;
 mod open_steps;
 mod remote_store;
 mod resume;
+mod reward_code;
 mod settings;
 mod stored_examples;
 mod trackers;

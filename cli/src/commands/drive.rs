@@ -45,6 +45,9 @@ pub(crate) struct Args {
     /// The caller writes the prompts, and its conversations have at most this many tokens
     #[arg(long, value_name = "N")]
     episode_tokens: Option<u32>,
+    /// A digest of a reward function's code; give one for each, in order
+    #[arg(long = "reward-digest", value_name = "DIGEST")]
+    reward_digests: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +78,7 @@ impl Args {
         let mut options = CallerOptions {
             batches: None,
             episode_tokens: self.episode_tokens,
+            reward_digests: self.reward_digests.clone(),
         };
         if let Some(path) = &self.batches {
             let text = fs::read(path).map_err(|source| DriveError::Batches {

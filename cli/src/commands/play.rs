@@ -78,7 +78,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
     let section = &loaded.config.environment;
     let longest = section.max_tokens as usize;
-    let environment = Environment::start(section, longest, format(), None, calls).await?;
+    let files = tina_scoring::programs::ProgramFiles::unguarded(&loaded.config);
+    let environment = Environment::start(section, files, longest, format(), None, calls).await?;
     let params = format().sampling;
 
     let episodes = loaded.tasks.iter().enumerate().map(|(number, task)| {

@@ -19,6 +19,7 @@ use tina_results::{Completion, InvalidCompletion, RewardValue, outcome::is_corre
 use tina_reward::RewardScore;
 use tina_run::{folder::RunFolder, sampling::sampling_params};
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
+use tina_scoring::{ProgramSnapshot, programs::ProgramFiles};
 use tokio::{
     sync::mpsc::{self, UnboundedReceiver, UnboundedSender},
     task::JoinError,
@@ -33,6 +34,8 @@ use super::{
     reporter::Reporter,
     round_tasks::RoundTasks,
 };
+
+const COMMAND_KEY: &str = "environment.command";
 
 /// Why an episode hasn't become a completion. It ends the run, or a reload.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +78,7 @@ impl Episodes {
     /// Starts the config's environment, if it has one.
     pub(super) async fn in_environment(
         prepared: &PreparedRun,
+        snapshot: &ProgramSnapshot,
         folder: &RunFolder,
         results: UnboundedSender<TaskResult>,
     ) -> Result<Option<Self>, CoordinatorError> {
@@ -97,7 +101,8 @@ impl Episodes {
         let section = &config.environment;
         let longest = section.max_tokens as usize;
         let log = Some(folder.log(ENVIRONMENT_REWARD));
-        let environment = Environment::start(section, longest, format, log, calls).await?;
+        let files = ProgramFiles::new(config, snapshot, COMMAND_KEY);
+        let environment = Environment::start(section, files, longest, format, log, calls).await?;
         let player = Player::Environment(Arc::new(environment));
         Ok(Some(Self::new(config.clone(), player, results)))
     }
@@ -211,9 +216,11 @@ impl Episodes {
         task: &Prompt,
         params: v1::SamplingParams,
         log: PathBuf,
+        snapshot: &ProgramSnapshot,
     ) -> Option<impl Future<Output = Result<Environment, EpisodeError>> + use<>> {
         let format = self.environment()?.format().clone();
         let section = self.config.environment.clone();
+        let files = ProgramFiles::new(&self.config, snapshot, COMMAND_KEY);
         let results = self.results.clone();
         let id = SampleId {
             group: round.group(0),
@@ -227,7 +234,7 @@ impl Episodes {
             let (calls, mut incoming) = mpsc::unbounded_channel();
             let longest = section.max_tokens as usize;
             let environment =
-                Environment::start(&section, longest, format, Some(log), calls).await?;
+                Environment::start(&section, files, longest, format, Some(log), calls).await?;
             tokio::select! {
                 biased;
                 _ = incoming.recv() => {}

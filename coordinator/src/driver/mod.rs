@@ -49,7 +49,7 @@ use tina_net::{adapters::AdapterStore, refusals::RefusalLog};
 use tina_prepare::prompt_prefixes;
 use tina_proto::v1;
 use tina_run::{
-    folder::RunFolder,
+    folder::{RunFolder, TEACHER_ADAPTER},
     journal::{Journal, ResumeState},
 };
 use tokio::{
@@ -256,6 +256,7 @@ fn run_spec(
         run_dir: folder.path().display().to_string(),
         policy_beginning: prefixes.policy,
         teacher_beginning: prefixes.teacher,
+        teacher: teacher_identity(prepared, folder),
         suite_digests: prepared
             .data
             .suites()
@@ -263,6 +264,16 @@ fn run_spec(
             .map(|suite| suite.digest.clone())
             .collect(),
     }
+}
+
+fn teacher_identity(prepared: &PreparedRun, folder: &RunFolder) -> Option<v1::TeacherIdentity> {
+    let [model, adapter] = prepared.training()?.record.origin.teacher_digests.clone();
+    let copy = folder.path().join(TEACHER_ADAPTER).display().to_string();
+    prepared.config.has_teacher().then(|| v1::TeacherIdentity {
+        model_digest: model,
+        adapter_copy: adapter.is_some().then_some(copy),
+        adapter_digest: adapter,
+    })
 }
 
 /// Opens the run's journal, which reports each commit or error to `results`.

@@ -22,6 +22,7 @@ use tina_run::{
     open::Origin,
     provenance::{PromptHash, TrainingHistory, prompt_settings},
     status::best_kept_step,
+    working_folder,
 };
 use tokio::sync::mpsc;
 
@@ -78,6 +79,11 @@ pub(super) async fn write(
     if !prepared.discard_previous {
         store_examples(prepared, folder).await?;
     }
+    if let Some(adapter) = record.teacher_adapter.clone() {
+        let run_dir = folder.path().to_owned();
+        threads::run_blocking(move || adapter.keep_in(&run_dir)).await??;
+    }
+    working_folder::record(folder, &prepared.config)?;
     journal.write(record.journal_write()?);
     for write in training.history.journal_writes() {
         journal.write(write);

@@ -1,11 +1,11 @@
 //! Records who chose each setting of a run, so that a later start can tell choices from derived values.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize};
 use tina_config_schema::toml::{Table, Value};
 
-use crate::{documented_key, live::LiveValues};
+use crate::{ConfigSource, documented_key, live::LiveValues};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -34,6 +34,9 @@ pub struct Choices {
     /// Whether every value of the config in the run's folder counts as written, and not only the edits.
     #[serde(skip)]
     pub(crate) takes_config_as_written: bool,
+    /// Only the present start has this.
+    #[serde(skip)]
+    pub source: Option<Arc<ConfigSource>>,
 }
 
 /// A key may have been renamed since the run recorded it.

@@ -51,6 +51,7 @@ mod rewards;
 mod rules;
 mod run_reference;
 mod sections;
+mod source;
 mod stages;
 #[cfg(test)]
 mod tests;
@@ -85,6 +86,7 @@ pub use sections::{
     RolloutSection, RunSection, SamplingSection, SftSection, SourceSection, SweepSection,
     TeacherSection, Tracker, WorkerSection,
 };
+pub use source::ConfigSource;
 pub use stages::{SftTargets, StageSchedule, TrainingStage};
 use tina_base::{
     Role,
@@ -114,6 +116,8 @@ macro_rules! run_config {
             $(pub $field: $section,)*
             /// The reward functions, one per `[[reward]]` table, in the order of the config file.
             pub reward: Vec<Reward>,
+            /// The folder in which the programs run. It is no key, and is empty for the current folder.
+            pub working_folder: std::path::PathBuf,
         }
 
         const SECTIONS: &[&str] = &[$(stringify!($field),)* "reward"];
@@ -142,7 +146,7 @@ macro_rules! run_config {
                     }
                     None => Some(Vec::new()),
                 };
-                Some(Self { $($field: $field?,)* reward: reward? })
+                Some(Self { $($field: $field?,)* reward: reward?, working_folder: Default::default() })
             }
 
             fn tables(&self) -> Vec<(&'static str, Vec<(&'static str, toml::Value)>)> {

@@ -78,6 +78,9 @@ impl Settings {
             .collect::<Result<_, _>>()?;
 
         let mut config = with_overrides(&self.config.to_toml(), sets)?;
+        config
+            .working_folder
+            .clone_from(&self.config.working_folder);
         let mut choices = self.choices.clone();
         choices.record_update(&keys, &config)?;
         if config.run.steps != self.config.run.steps {

@@ -2,7 +2,8 @@
 //! `environment.command` and each reward's `command`.
 //!
 //! Programs run in the current folder, so relative paths in their commands are resolved there. A
-//! file that doesn't exist there is looked for next to the config, like a dataset.
+//! file that doesn't exist there is looked for next to the config, like a dataset. A stored run's
+//! programs run where they ran before, in [`RunConfig::working_folder`].
 
 use std::path::{Path, PathBuf};
 
@@ -70,24 +71,33 @@ pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, 
 /// and not in the current folder.
 pub(super) fn find_files(command: &mut [String], folder: &Path) {
     for word in command {
-        let is_path = word.contains('/') || Path::new(word).extension().is_some();
         let beside = folder.join(expand_home(word));
-        if is_path && !Path::new(word).exists() && beside.is_file() {
+        if looks_like_path(word) && !Path::new(word).exists() && beside.is_file() {
             *word = beside.display().to_string();
         }
     }
 }
 
+fn looks_like_path(word: &str) -> bool {
+    word.contains('/') || Path::new(word).extension().is_some()
+}
+
 /// Returns the path of the command's executable or script if that file is known to be missing, and
 /// otherwise `None`.
-fn missing(command: &[String]) -> Option<&str> {
-    let (program, arguments) = command.split_first()?;
+fn missing<'a>(key: &str, command: &'a [String], folder: &Path) -> Option<&'a str> {
+    required_files(key, command).find(|word| !folder.join(word).is_file())
+}
+
+/// Returns the words of a command that are known to be files.
+fn required_files<'a>(key: &str, command: &'a [String]) -> impl Iterator<Item = &'a str> + use<'a> {
+    let (program, arguments) = command.split_at(command.len().min(1));
     let first_argument = arguments.iter().find(|word| *word != "-u");
     let script = first_argument
         .filter(|word| is_script(Path::new(word)) && !word.contains(char::is_whitespace));
-    let program = Some(program).filter(|program| program.contains('/'));
-    let mut files = program.into_iter().chain(script);
-    Some(files.find(|word| !Path::new(word).exists())?)
+    let program = program
+        .first()
+        .filter(|program| key.ends_with("path") || program.contains('/'));
+    program.into_iter().chain(script).map(String::as_str)
 }
 
 impl RunConfig {
@@ -96,10 +106,48 @@ impl RunConfig {
         commands(&mut self.clone()).any(|(_, command)| !command.is_empty())
     }
 
-    /// Looks in `folder` for the programs' files that aren't in the current folder.
-    pub fn find_programs_in(&mut self, folder: &Path) {
-        for (_, command) in commands(self) {
-            find_files(command, folder);
+    /// Counts the programs' files that have a relative path. Returns `None` if `folder` lacks one of them.
+    pub fn relative_programs_in(&self, folder: &Path) -> Option<usize> {
+        let mut count = 0;
+        for (key, command) in commands(&mut self.clone()) {
+            for word in required_files(&key, command).filter(|word| Path::new(word).is_relative()) {
+                if !folder.join(word).is_file() {
+                    return None;
+                }
+                count += 1;
+            }
+        }
+        Some(count)
+    }
+
+    /// Makes the programs run in `folder`, as those of the config `stored` did. A file that `stored`
+    /// doesn't name has been given by the user just now, in the current folder.
+    pub fn run_programs_in(&mut self, folder: PathBuf, stored: &Self) {
+        let mut stored = stored.clone();
+        let known = commands(&mut stored).flat_map(|(_, command)| command.to_vec());
+        let known: Vec<String> = known.collect();
+        for word in commands(self).flat_map(|(_, command)| command) {
+            if known.contains(word) || !looks_like_path(word) || !Path::new(word).is_file() {
+                continue;
+            }
+            // The run may have found this file next to its config.
+            let found = known.iter().find(|path| Path::new(path).ends_with(&*word));
+            let absolute = std::path::absolute(&*word).map(|path| path.display().to_string());
+            if let Some(path) = found.cloned().or(absolute.ok()) {
+                *word = path;
+            }
+        }
+        self.working_folder = folder;
+    }
+
+    /// Makes the paths of the programs' files independent of [`Self::working_folder`], and clears that.
+    pub fn leave_working_folder(&mut self) {
+        let folder = std::mem::take(&mut self.working_folder);
+        for word in commands(self).flat_map(|(_, command)| command) {
+            let path = folder.join(&*word);
+            if looks_like_path(word) && path.is_file() {
+                *word = path.display().to_string();
+            }
         }
     }
 
@@ -108,7 +156,7 @@ impl RunConfig {
     pub fn program_files(&self) -> Vec<(String, PathBuf)> {
         let mut files = Vec::new();
         for (key, command) in commands(&mut self.clone()) {
-            let paths = command.iter().map(PathBuf::from);
+            let paths = command.iter().map(|word| self.working_folder.join(word));
             files.extend(
                 paths
                     .filter(|path| path.is_file())
@@ -137,19 +185,13 @@ impl RunConfig {
         let config_file = here.join(config_file);
         let beside = config_file.parent().unwrap_or(Path::new(""));
         for (key, command) in commands(&mut self.clone()) {
-            let file = match &*command {
-                [file] if key.ends_with("path") => {
-                    Some(&**file).filter(|file| !Path::new(file).is_file())
-                }
-                _ => missing(command),
-            };
-            let Some(file) = file else {
+            let Some(file) = missing(&key, command, &self.working_folder) else {
                 continue;
             };
             return Err(MissingProgramOrKey::Program {
                 key,
                 file: file.to_owned(),
-                current_folder: here,
+                current_folder: here.join(&self.working_folder).components().collect(),
                 config_folder: beside.to_owned(),
             });
         }
@@ -208,7 +250,9 @@ mod tests {
             (&["docker", "run", "image", "game.py"], None),
             (&["game", "7"], None),
         ] {
-            assert_eq!(missing(&words(command)), file, "{command:?}");
+            let words = words(command);
+            let found = missing("environment.command", &words, Path::new(""));
+            assert_eq!(found, file, "{command:?}");
         }
     }
 }

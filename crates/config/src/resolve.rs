@@ -129,6 +129,7 @@ pub(crate) fn resolve(
         given: config.to_toml(),
         live,
         takes_config_as_written: false,
+        source: None,
         origins: origins(&root, &in_files, &choices_by_file, start),
     };
 

@@ -33,7 +33,7 @@ use tina_net::{
 };
 use tina_proto::v1;
 use tina_scoring::programs::{
-    ProgramClock, ProgramError, ProgramPool, ProgramResponse, ProgramSpec,
+    ProgramClock, ProgramError, ProgramFiles, ProgramPool, ProgramResponse, ProgramSpec,
 };
 pub use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
@@ -79,6 +79,7 @@ impl Environment {
     /// to `calls`.
     pub async fn start(
         config: &EnvironmentSection,
+        files: ProgramFiles,
         max_tokens: usize,
         format: ChatFormat,
         log: Option<PathBuf>,
@@ -91,6 +92,7 @@ impl Environment {
             announces_start: false,
             name: "environment".to_owned(),
             command: config.command.clone(),
+            files,
             slots: config.processes,
             timeout: seconds(config.timeout_s),
             start_timeout: seconds(config.start_timeout_s),

@@ -8,6 +8,7 @@ use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_proto::v1::{self, FinishReason, SamplingParams};
 use tina_results::Completion;
 use tina_reward::RewardScore;
+use tina_scoring::programs::ProgramFiles;
 use tina_serve::ChatFormat;
 use tina_test_support::{model_without_weights, python_or_skip};
 use tokio::sync::mpsc;
@@ -232,7 +233,8 @@ impl EnvironmentFixture {
                 }
             }
         });
-        let environment = Environment::start(&config, 200, format, None, calls).await;
+        let environment =
+            Environment::start(&config, ProgramFiles::default(), 200, format, None, calls).await;
         Self {
             environment: environment.unwrap(),
             text,
@@ -482,7 +484,8 @@ async fn three_unresponsive_processes_fail_the_environment_with_the_log_tail() {
     };
     let log = Some(folder.path().join("environment.log"));
     let (calls, _asked) = mpsc::unbounded_channel();
-    let environment = Environment::start(&config, 200, format, log, calls).await;
+    let environment =
+        Environment::start(&config, ProgramFiles::default(), 200, format, log, calls).await;
     let error = Arc::new(environment.unwrap());
     let error = error
         .play(EpisodeSpec::default())

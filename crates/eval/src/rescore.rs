@@ -1,5 +1,6 @@
-//! Scores a run's stored completions with its rewards as they are now, and finds the first step that
-//! those would have trained differently. Nothing is sampled, and one step is in memory at a time.
+//! Scores a run's stored completions with its rewards and its advantage function as they are now, and
+//! finds the first step that those would have trained differently.
+//! Nothing is sampled, and one step is in memory at a time.
 
 mod report;
 
@@ -12,16 +13,21 @@ use std::{
 use tina_config::{RunConfig, SettingChange};
 use tina_data::{DataError, Dataset, ProgressCallback, PromptFinder, PromptRenderer};
 use tina_model::Tokenizer;
-use tina_results::{Comparison, unscored::find_broken_reward};
+use tina_results::{Comparison, Group, unscored::find_broken_reward};
 use tina_reward::RewardKind;
 use tina_run::{
+    ProgramIdentity,
+    journal::UpdateRecord,
     open::{Overrides, Run, RunError},
     rollouts::{RolloutReader, StepRollouts},
 };
-use tina_scoring::{RecordedGroup, Scorer, ScoringError};
+use tina_scoring::{
+    ProgramSnapshot, RecordedGroup, Scorer, ScoringError,
+    advantage::{self, AdvantageError, AdvantageFunction},
+};
 
-use self::report::Comparisons;
 pub use self::report::{ChangedCompletion, RescoreReport, StepChange};
+use self::report::{Comparisons, OwnAdvantages};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RescoreError {
@@ -49,6 +55,8 @@ pub enum RescoreError {
     Data(#[from] DataError),
     #[error(transparent)]
     Scoring(#[from] ScoringError),
+    #[error(transparent)]
+    Advantage(#[from] AdvantageError),
 }
 
 /// A run that is ready to be scored again.
@@ -57,7 +65,15 @@ pub struct Rescoring {
     config: RunConfig,
     tokenizer: Arc<Tokenizer>,
     data: Dataset,
+    rows_digest: String,
+    programs: ProgramSnapshot,
     rollouts: RolloutReader,
+}
+
+/// The rewards and the advantage function as they are now.
+struct Functions {
+    scorer: Scorer,
+    advantage: Option<AdvantageFunction>,
 }
 
 impl Rescoring {
@@ -81,8 +97,10 @@ impl Rescoring {
         let data = run.dataset(&PromptRenderer::new(&config, &mut text)?, note)?;
         Ok(Self {
             folder: folder.to_owned(),
+            programs: ProgramSnapshot::take(&config),
             config,
             tokenizer: Arc::new(text.tokenizer),
+            rows_digest: data.rows_digest(),
             data,
             rollouts: RolloutReader::open(folder)?,
         })
@@ -98,17 +116,25 @@ impl Rescoring {
 
     /// Calls `on_step` with each step that it has finished.
     pub async fn run(&self, mut on_step: impl FnMut(u64)) -> Result<RescoreReport, RescoreError> {
-        let scorer = Scorer::start(&self.config, None, None);
-        scorer.load_functions().await?;
+        let functions = Functions {
+            scorer: Scorer::start(&self.config, None, None),
+            advantage: AdvantageFunction::load(&self.config, &self.programs, None).await?,
+        };
+        functions.scorer.load_functions().await?;
         let finder = PromptFinder::new(&self.data);
 
         let mut report = RescoreReport::default();
         for step in 1..=self.steps() {
-            match with_prompts(&self.rollouts.step(step)?, &finder) {
+            let rollouts = self.rollouts.step(step)?;
+            match self.recorded_groups(step, &rollouts, &finder) {
                 None => report.skipped_steps.push(step),
                 // SFT on a dataset's answers samples nothing.
                 Some(groups) if groups.is_empty() => {}
-                Some(groups) => self.add_step(&mut report, &scorer, step, &groups).await?,
+                Some(groups) => {
+                    let update = rollouts.update.as_ref();
+                    self.add_step(&mut report, &functions, step, &groups, update)
+                        .await?;
+                }
             }
             on_step(step);
         }
@@ -121,24 +147,26 @@ impl Rescoring {
                 RescoreError::OtherExamples(folder)
             });
         }
-        report.judge_usd = scorer.judge_usd();
+        report.judge_usd = functions.scorer.judge_usd();
         Ok(report)
     }
 
     async fn add_step(
         &self,
         report: &mut RescoreReport,
-        scorer: &Scorer,
+        functions: &Functions,
         step: u64,
         recorded: &[RecordedGroup],
+        update: Option<&UpdateRecord>,
     ) -> Result<(), RescoreError> {
         let trained = self.rollouts.config_of(step).unwrap_or(&self.config);
-        let kept = kept_rewards(&self.config, trained);
-        let names = kept.iter().map(|at| self.config.reward[*at].name.clone());
+        let kept = recorded.iter().flat_map(|group| &group.kept);
+        let names = kept.map(|at| self.config.reward[*at].name.clone());
         report.kept_rewards.extend(names);
 
-        let rescored = scorer
-            .rescore(self.tokenizer.clone(), recorded, &kept)
+        let rescored = functions
+            .scorer
+            .rescore(self.tokenizer.clone(), recorded)
             .await?;
         // A later step may consist only of completions that a reward has always failed on.
         let values = rescored.iter().flatten().flat_map(|one| &one.rewards);
@@ -152,31 +180,96 @@ impl Rescoring {
             });
         }
 
+        let mut own = OwnAdvantages::new();
+        if let (Some(function), Some(update)) = (&functions.advantage, update)
+            && self.has_other_advantage_function(step, update)
+        {
+            own = own_advantages(function, step, update, recorded, &rescored).await?;
+        }
         let comparisons = Comparisons {
+            own,
             recorded: Comparison::new(trained),
             rescored: Comparison::new(&self.config),
         };
         report.add_step(step, recorded, &rescored, &comparisons);
         Ok(())
     }
+
+    /// Returns `None` if the dataset lacks one of the step's prompts.
+    fn recorded_groups(
+        &self,
+        step: u64,
+        rollouts: &StepRollouts,
+        finder: &PromptFinder<'_>,
+    ) -> Option<Vec<RecordedGroup>> {
+        let trained = self.rollouts.config_of(step).unwrap_or(&self.config);
+        let with_same_settings = kept_rewards(&self.config, trained);
+        let update = rollouts.update.as_ref();
+        let has_same_rows = update.is_some_and(|update| update.rows_digest == self.rows_digest);
+
+        let mut groups = Vec::new();
+        for group in rollouts.groups() {
+            let row = group.prompt;
+            let prompt = finder.find(&row.example_id, &row.tokens, &row.reference)?;
+            let mut kept = with_same_settings.clone();
+            // A judge reads the reference answer, and the tests of code are in the row.
+            kept.retain(|at| match self.config.reward[*at].kind {
+                RewardKind::LlmJudge(_) => prompt.reference.text() == row.reference,
+                _ => has_same_rows,
+            });
+            groups.push(RecordedGroup {
+                prompt,
+                completions: group.completions.to_vec(),
+                is_in_batch: group.is_in_batch,
+                kept,
+            });
+        }
+        Some(groups)
+    }
+
+    /// An unchanged function isn't called, because it may not repeat its results.
+    fn has_other_advantage_function(&self, step: u64, update: &UpdateRecord) -> bool {
+        let trained = self.rollouts.config_of(step).unwrap_or(&self.config);
+        let earlier = ProgramIdentity::from_json(&update.program_digests);
+        let own = self.programs.identity.only(|key| key == advantage::KEY);
+        trained.stage(step).is_rl() && !own.is_confirmed_by(&earlier)
+    }
 }
 
-/// Returns `None` if the dataset lacks one of the step's prompts.
-fn with_prompts(step: &StepRollouts, finder: &PromptFinder<'_>) -> Option<Vec<RecordedGroup>> {
+/// Calls the function on the step's batch, in the order in which the learner received it.
+async fn own_advantages(
+    function: &AdvantageFunction,
+    step: u64,
+    update: &UpdateRecord,
+    recorded: &[RecordedGroup],
+    rescored: &[Group],
+) -> Result<OwnAdvantages, AdvantageError> {
     let mut groups = Vec::new();
-    for group in step.groups() {
-        let row = group.prompt;
-        groups.push(RecordedGroup {
-            prompt: finder.find(&row.example_id, &row.tokens, &row.reference)?,
-            completions: group.completions.to_vec(),
-            is_in_batch: group.is_in_batch,
-        });
+    let mut prompts = Vec::new();
+    for trained in &update.groups {
+        let is_trained = |group: &Group| group[0].id().group.to_wire() == trained.group_id;
+        if let Some(at) = rescored.iter().position(is_trained) {
+            groups.push(rescored[at].clone());
+            prompts.push(recorded[at].prompt.clone());
+        }
     }
-    Some(groups)
+    let groups = function.apply(step, groups, prompts).await?;
+
+    let before = update.groups.iter().flat_map(|group| &group.completions);
+    let mut own = OwnAdvantages::new();
+    for ((old, new), built_in) in before.zip(groups.iter().flatten()).zip(&update.advantages) {
+        let mut before = old.advantages.clone();
+        // The step may have been trained without such a function.
+        if before.is_empty() {
+            before.push(*built_in);
+        }
+        own.insert(new.id(), [before, new.advantages.clone()]);
+    }
+    Ok(own)
 }
 
 /// Judges and sandboxed tests are expensive, and may not repeat their scores. So they are only run
-/// again if their settings have changed. Any other reward's code may have been edited.
+/// again if their settings or inputs have changed. Any other reward's code may have been edited.
 fn kept_rewards(config: &RunConfig, trained: &RunConfig) -> BTreeSet<usize> {
     let changes = SettingChange::between(trained, config);
     let mut kept = BTreeSet::new();

@@ -3,10 +3,10 @@
 
 use tina_config::{Artifact, RunConfig, SettingChange};
 use tina_run::{
+    ProgramIdentity,
     journal::{Journal, JournalError, JournalReader, UpdateRecord},
     settings_history::{SettingsHistory, Stage},
 };
-use tina_scoring::ProgramDigests;
 
 use super::{Exploration, window_steps};
 
@@ -22,15 +22,14 @@ const SAMPLING_KEYS: [&str; 5] = [
 /// Identifies the files and the dataset's fields on which rewards depend, since a resume may edit them.
 #[derive(Clone, Debug, Default)]
 pub struct ScoringInputs {
-    pub programs: ProgramDigests,
+    pub programs: ProgramIdentity,
     pub rows_digest: String,
 }
 
 impl ScoringInputs {
     fn have_scored(&self, record: &UpdateRecord) -> bool {
-        let programs = ProgramDigests::from_json(&record.program_digests);
-        record.rows_digest == self.rows_digest
-            && self.programs.changed_since(&programs).next().is_none()
+        let programs = ProgramIdentity::from_json(&record.program_digests);
+        record.rows_digest == self.rows_digest && !self.programs.has_other_scores(&programs)
     }
 }
 

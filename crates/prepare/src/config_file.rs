@@ -1,10 +1,10 @@
 //! Loads and validates the config file of a new, resumed or forked run.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use tina_config::{
-    ConfigError, RunConfig, SetKey, SettingChange, SettingOrigin, Settings, Start, change_rule,
-    documented_key,
+    ConfigError, ConfigSource, RunConfig, SetKey, SettingChange, SettingOrigin, Settings, Start,
+    change_rule, documented_key,
 };
 use tina_run::{
     folder::JOURNAL_FILE,
@@ -12,6 +12,7 @@ use tina_run::{
     journal::{JournalReader, is_in_fingerprint},
     open::{check_config, follow_moved_run, owning_run},
     settings_history::SettingsHistory,
+    working_folder,
 };
 
 use crate::PrepareError;
@@ -61,6 +62,13 @@ pub fn resolve_settings(
     };
     let mut settings = Settings::resolve(path, owner.as_ref(), sets, start, check_config)?;
     settings.config = follow_moved_run(path, settings.config, sets);
+    if let (StartFrom::Run(run_dir), Some(earlier), None) = (from, &earlier, &owner) {
+        follow_working_folder(path, run_dir, &earlier.config, &mut settings.config);
+    }
+    // A reload compares the config in a run's folder with the journal instead.
+    if owner.is_none() && settings.config.has_programs() {
+        settings.choices.source = ConfigSource::new(path, sets, &settings).map(Arc::new);
+    }
 
     let updates = settings.choices.updates();
     if !updates.is_empty() {
@@ -82,6 +90,17 @@ pub fn resolve_settings(
         }
     }
     Ok(settings)
+}
+
+/// A config outside the run's working folder is of another copy of the project, with its own programs.
+fn follow_working_folder(path: &Path, run_dir: &Path, stored: &RunConfig, config: &mut RunConfig) {
+    if let Some(folder) = working_folder::find(run_dir, stored)
+        && path
+            .canonicalize()
+            .is_ok_and(|path| path.starts_with(&folder))
+    {
+        config.run_programs_in(folder, stored);
+    }
 }
 
 /// A run with a damaged journal can still be overwritten, with its config as it is written.

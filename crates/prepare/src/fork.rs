@@ -7,6 +7,7 @@ use tina_base::RoundId;
 use tina_config::{Artifact, Mutability, RunConfig, RunLimit, SettingChange, TrainingStage};
 use tina_data::PromptFrame;
 use tina_run::{
+    ProgramIdentity,
     folder::{ADAPTERS, JOURNAL_FILE},
     fork::{ForkPoint, ForkSource},
     improvement::current_improvement,
@@ -14,7 +15,7 @@ use tina_run::{
     open::ChangedInput,
     provenance::PromptHash,
 };
-use tina_scoring::ProgramDigests;
+use tina_scoring::ProgramSnapshot;
 
 use crate::{
     PrepareError,
@@ -182,8 +183,9 @@ impl<'a> Parent<'a> {
                 .iter()
                 .map(ToString::to_string),
         );
-        let programs = ProgramDigests::compute(config);
-        contents.extend(programs.changed_since(&self.programs_of(step)?).cloned());
+        let programs = ProgramSnapshot::take(config).identity;
+        let edited = programs.changed_since(&self.programs_of(step)?);
+        contents.extend(edited.into_iter().map(str::to_owned));
         changes.extend(contents.iter().map(|what| format!("{what}: changed")));
 
         Ok(Fork {
@@ -307,10 +309,10 @@ impl<'a> Parent<'a> {
     }
 
     /// Returns the programs that have scored `step`. The parent may have gone on with edited ones.
-    fn programs_of(&self, step: u64) -> Result<ProgramDigests, PrepareError> {
+    fn programs_of(&self, step: u64) -> Result<ProgramIdentity, PrepareError> {
         Ok(match self.journal.update(step.max(1))? {
             Some(record) if !record.program_digests.is_empty() => {
-                ProgramDigests::from_json(&record.program_digests)
+                ProgramIdentity::from_json(&record.program_digests)
             }
             _ => self.earlier.programs.clone(),
         })

@@ -48,8 +48,8 @@ pub(crate) fn check(
             .map_err(|error| UnusableAdapter::new("lora.init_from", path, error))?;
     }
 
-    if let Some(path) = &config.teacher.adapter {
-        check_teacher(Path::new(path), config, model)
+    if let Some(path) = earlier.teacher_adapter(config) {
+        check_teacher(&path, config, model)
             .map_err(|error| UnusableAdapter::new("teacher.adapter", path, error))?;
     }
     Ok(())
@@ -57,7 +57,12 @@ pub(crate) fn check(
 
 /// Says which step each adapter is from, because `best` and `latest` move while their run trains.
 pub(crate) fn announce(config: &RunConfig, earlier: &EarlierStart, note: impl Fn(String)) {
-    let mut adapters = vec![("teacher.adapter", &config.teacher.adapter)];
+    let mut adapters = Vec::new();
+    if earlier.kept_teacher_adapter(config).is_some() {
+        note("teacher.adapter: using the run's copy of the adapter that it began with".to_owned());
+    } else {
+        adapters.push(("teacher.adapter", &config.teacher.adapter));
+    }
     if earlier.initial_adapter.is_none() {
         adapters.push(("lora.init_from", &config.lora.init_from));
     }

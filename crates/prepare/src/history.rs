@@ -6,11 +6,12 @@ use tina_config::{Artifact, Choices, RunConfig, SettingChange};
 use tina_data::EarlierSteps;
 use tina_results::outcome::is_penalty;
 use tina_run::{
+    ProgramIdentity,
     journal::{JournalWrite, is_in_fingerprint},
     open::RunRecord,
     settings_history::{SettingsHistory, Stage},
 };
-use tina_scoring::ProgramDigests;
+use tina_scoring::ProgramSnapshot;
 
 use crate::{fork::Fork, initial_policy::ResultsCopy, inputs::EarlierStart};
 
@@ -30,7 +31,7 @@ pub struct RunHistory {
     pub fork: Option<Fork>,
     pub pass_rates: Vec<ResultsCopy>,
     /// The files of the reward programs at the present start.
-    pub programs: ProgramDigests,
+    pub programs: ProgramSnapshot,
     /// A warning for each of those files that has changed since the run was last started.
     pub program_warnings: Vec<String>,
 }
@@ -43,17 +44,17 @@ impl RunHistory {
         choices: Choices,
         fork: Option<Fork>,
         pass_rates: Vec<ResultsCopy>,
+        programs: ProgramSnapshot,
     ) -> Self {
         let config = &stage.config;
-        let programs = ProgramDigests::compute(config);
-        let invalidated = invalidated(earlier, config, record, &programs, fork.as_ref());
+        let invalidated = invalidated(earlier, config, record, &programs.identity, fork.as_ref());
         let repeats_evaluation =
             invalidated.contains(&Artifact::Evaluations) && config.eval_examples() > 0;
         let is_edited = fork.is_none()
             && (invalidated.contains(&Artifact::Scores)
                 || invalidated.contains(&Artifact::Samples));
 
-        stage.digests.programs = programs.by_file().clone();
+        stage.digests.programs = programs.identity.clone();
         let mut settings = earlier.settings.clone();
         settings.continue_with(stage);
         settings.choices = choices;
@@ -65,7 +66,7 @@ impl RunHistory {
             step_before_edit: is_edited.then_some(earlier.steps_done),
             fork,
             pass_rates,
-            program_warnings: programs.warnings(&earlier.programs),
+            program_warnings: programs.identity.warnings(&earlier.programs),
             programs,
         }
     }
@@ -96,7 +97,7 @@ fn invalidated(
     earlier: &EarlierStart,
     config: &RunConfig,
     record: &RunRecord,
-    programs: &ProgramDigests,
+    programs: &ProgramIdentity,
     fork: Option<&Fork>,
 ) -> BTreeSet<Artifact> {
     let Some(latest) = earlier.settings.latest() else {
@@ -113,7 +114,7 @@ fn invalidated(
 
     // A script may pass other training rows on purpose, and has its own held-out ones.
     let has_other_rows = record.changed_rows_warning().is_some() && !config.has_caller_rewards();
-    if has_other_rows || programs.changed_since(&earlier.programs).next().is_some() {
+    if has_other_rows || !programs.changed_since(&earlier.programs).is_empty() {
         artifacts.insert(Artifact::Scores);
     }
 

@@ -9,14 +9,15 @@ use tina_config::RunConfig;
 use tina_data::{Dataset, EarlierExamples, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel};
 use tina_run::{
+    ProgramIdentity,
     folder::{ADAPTERS, EXAMPLES_FILE},
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
     open::{HubCommits, Origin, RunRecord, local_model_digest},
     settings_history::{SettingsHistory, Stage, StageDigests},
     status::best_kept_step,
+    teacher_adapter::{TeacherAdapter, copy_for_resume},
 };
-use tina_scoring::ProgramDigests;
 
 use crate::{PrepareError, model_error, teacher};
 
@@ -50,7 +51,7 @@ pub enum ChangedModel {
 pub struct EarlierStart {
     pub(crate) weight_type: Option<Dtype>,
     pub initial_adapter: Option<Digest>,
-    pub(crate) programs: ProgramDigests,
+    pub(crate) programs: ProgramIdentity,
     pub(crate) model_digest: Option<String>,
     dataset_digest: Option<String>,
     examples_file: Option<PathBuf>,
@@ -104,7 +105,7 @@ impl EarlierStart {
         Ok(Self {
             weight_type: Some(journal.weight_type()?),
             initial_adapter: journal.initial_digest()?,
-            programs: ProgramDigests::from_json(&journal.program_digests()?),
+            programs: ProgramIdentity::from_json(&journal.program_digests()?),
             model_digest: journal.model_digest()?,
             dataset_digest: Some(journal.dataset_digest()?),
             examples_file: Some(run_dir.join(EXAMPLES_FILE)),
@@ -117,6 +118,21 @@ impl EarlierStart {
             has_early_evaluations: journal.has_early_evaluations()?,
             is_of_parent: false,
         })
+    }
+
+    /// Returns the run's own copy of `teacher.adapter`, if this start uses that instead.
+    pub(crate) fn kept_teacher_adapter(&self, config: &RunConfig) -> Option<PathBuf> {
+        if self.is_of_parent {
+            return None;
+        }
+        let begun_with = self.settings.latest()?.teacher.adapter.as_ref()?;
+        let given = config.teacher.adapter.as_ref()?;
+        copy_for_resume(&config.run_dir(), Path::new(begun_with), Path::new(given))
+    }
+
+    pub(crate) fn teacher_adapter(&self, config: &RunConfig) -> Option<PathBuf> {
+        let given = config.teacher.adapter.as_ref().map(PathBuf::from);
+        self.kept_teacher_adapter(config).or(given)
     }
 
     fn template_dialect(&self) -> TemplateDialect {
@@ -221,7 +237,17 @@ impl Inputs {
         teacher::check_system_prompt(&config, &text, &data, earlier.settings.latest())?.map(&note);
         let data = data.with_suites(&config, &base_model)?;
         let own_template = base_model.chat.as_ref();
-        let record = RunRecord::new(&config, commits, own_template, &text, &data, earlier.origin)?;
+        let teacher = earlier.teacher_adapter(&config);
+        let teacher = teacher.and_then(|folder| TeacherAdapter::read(&folder));
+        let record = RunRecord::new(
+            &config,
+            commits,
+            own_template,
+            &text,
+            &data,
+            teacher,
+            earlier.origin,
+        )?;
         Ok(Self {
             config,
             text,

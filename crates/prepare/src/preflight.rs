@@ -11,11 +11,12 @@ use tina_config::RunConfig;
 use tina_data::{Dataset, PromptFrame};
 use tina_model::{AdapterFolder, Device, LoraConfig, TextModel};
 use tina_run::{
+    ProgramIdentity,
     folder::JOURNAL_FILE,
     journal::{self, JournalReader},
     open::{HubCommits, Origin, local_model_digest},
 };
-use tina_scoring::ProgramDigests;
+use tina_scoring::ProgramSnapshot;
 
 use crate::{
     LocalDevices, PrepareError, SequenceUse, check_sequences,
@@ -192,9 +193,10 @@ pub fn changed_programs(config: &RunConfig) -> Result<Vec<String>, PrepareError>
     let Some(journal) = trained_journal(config)? else {
         return Ok(Vec::new());
     };
-    let earlier = ProgramDigests::from_json(&journal.program_digests()?);
-    let programs = ProgramDigests::compute(config);
-    Ok(programs.changed_since(&earlier).cloned().collect())
+    let earlier = ProgramIdentity::from_json(&journal.program_digests()?);
+    let programs = ProgramSnapshot::take(config).identity;
+    let changed = programs.changed_since(&earlier).into_iter();
+    Ok(changed.map(str::to_owned).collect())
 }
 
 /// Opens the run's journal if it has a step. Any other run starts from scratch.

@@ -48,15 +48,10 @@ pub fn list(history: &SettingsHistory, forks: &[ForkPoint]) -> Vec<RunChange> {
 }
 
 fn program_changes(was: &Stage, is: &Stage) -> Vec<String> {
-    let mut changes = Vec::new();
-    for (file, digest) in &is.digests.programs {
-        let earlier = was.digests.programs.get(file);
-        if earlier.is_some_and(|earlier| earlier != digest) {
-            changes.push(format!("{file}: changed"));
-        }
-    }
+    let files = is.digests.programs.changed_since(&was.digests.programs);
+    let mut changes = Vec::from_iter(files.iter().map(|file| format!("{file}: changed")));
 
-    // The user may have edited a module that a program imports.
+    // The user may have edited a data file that a program reads.
     if changes.is_empty() && is.is_reloaded {
         changes.push("the programs: reloaded".to_owned());
     }

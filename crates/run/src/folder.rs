@@ -60,6 +60,15 @@ pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
 pub const LOGS: &str = "logs";
 
+/// The folder with a copy of each version of the run's programs. Only its owner can read it.
+pub const REWARD_CODE: &str = "reward-code";
+
+/// The file that says in which folder the run's programs run.
+pub(crate) const WORKING_FOLDER_FILE: &str = "working-folder.json";
+
+/// The run's copy of `teacher.adapter`.
+pub const TEACHER_ADAPTER: &str = "teacher-adapter";
+
 /// The subfolder in which an overwritten run is kept until its successor has completed a step.
 const OVERWRITTEN_RUN: &str = "overwritten-run";
 
@@ -82,6 +91,9 @@ const RUN_FILES: &[&str] = &[
     CHAT_TEMPLATE_FILE,
     DATASET_SUMMARY_FILE,
     EXAMPLES_FILE,
+    REWARD_CODE,
+    WORKING_FOLDER_FILE,
+    TEACHER_ADAPTER,
     ADDRESS_FILE,
     "learner.addr",
     ADAPTERS,

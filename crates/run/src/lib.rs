@@ -12,6 +12,8 @@
 //! - [`fork`] starts a run from a step of another. [`settings_history`] knows the config of each step.
 //! - [`provenance`] records what an adapter was trained on, and [`RunIdentity`] tells a run from the
 //!   one that replaces it.
+//! - [`ProgramIdentity`] tells which code has scored a step. [`working_folder`] remembers where that ran, and
+//!   [`teacher_adapter`] keeps the teacher.
 //! - [`rollouts`] exports the completions that the steps sampled, and [`sampling`] has their parameters.
 //! - `upgrade` supplies what earlier releases didn't record.
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
@@ -33,16 +35,20 @@ mod links;
 pub mod logs;
 pub mod messages;
 pub mod open;
+mod program_identity;
 pub mod provenance;
 pub mod rollouts;
 pub mod sampling;
 pub mod settings_history;
 pub mod status;
 mod stop_requests;
+pub mod teacher_adapter;
 mod upgrade;
 pub mod usage_example;
+pub mod working_folder;
 
 pub use identity::RunIdentity;
+pub use program_identity::ProgramIdentity;
 pub use stop_requests::StopRequests;
 pub use tina_results::end::{EndReason, RunLifecycle, StopCause};
 pub use upgrade::records::upgrade_records;

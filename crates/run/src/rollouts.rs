@@ -14,7 +14,7 @@ use tina_results::{Completion, RewardValue};
 
 use crate::{
     folder::JOURNAL_FILE,
-    journal::{JournalReader, PromptRow},
+    journal::{JournalReader, PromptRow, UpdateRecord},
     open::RunError,
     settings_history::SettingsHistory,
 };
@@ -123,6 +123,7 @@ impl RolloutReader {
             prompts,
             completions,
             advantages,
+            update: journal.update(step)?,
         })
     }
 }
@@ -141,6 +142,8 @@ pub struct StepRollouts {
     completions: Vec<Arc<Completion>>,
     /// This has an entry for each completion of the batch, even if no advantage was recorded.
     advantages: HashMap<SampleId, Option<f64>>,
+    /// Early releases recorded none.
+    pub update: Option<UpdateRecord>,
 }
 
 /// The completions of one prompt of a step.

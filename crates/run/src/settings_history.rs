@@ -1,12 +1,13 @@
 //! The config that each step of a run was trained with. It changes when a run is forked, updated, or resumed
 //! with another schedule, and a step can only be replayed with its own.
 
-use std::{collections::BTreeMap, path::Path};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use tina_config::{Choices, RunConfig, Settings};
 
 use crate::{
+    ProgramIdentity,
     journal::{JournalError, JournalReader, JournalWrite, fingerprint},
     upgrade::settings::{PartialChoices, unrecorded_stage},
 };
@@ -27,9 +28,9 @@ pub struct StageDigests {
     pub dataset: String,
     /// The digests of the teacher's model and adapter, as far as they are known.
     pub teacher: [Option<String>; 2],
-    /// The digest of each program's file. Earlier releases recorded none.
+    /// Early releases recorded none.
     #[serde(default)]
-    pub programs: BTreeMap<String, String>,
+    pub programs: ProgramIdentity,
 }
 
 impl StageDigests {

@@ -1,6 +1,7 @@
 """Calls `compute_advantages` of the user's file on one step, and checks its result.
 
-Standard input has one JSON request. Standard output gets a list of advantages for each completion, group by group.
+Its one argument is JSON with the folder of the run's copies of the code. Standard input has one JSON request.
+Standard output gets a list of advantages for each completion, group by group.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from collections.abc import Callable
 from importlib.abc import SourceLoader
 from types import ModuleType
 from typing import Any
+
+from pinned_sources import pin_imports
 
 # The learner computes in float32.
 MAX_ADVANTAGE = 1e30
@@ -68,6 +71,7 @@ def completion_advantages(value: Any, tokens: int, place: str) -> list[float]:
 
 
 def main() -> None:
+    pin_imports(json.loads(sys.argv.pop())["kept_sources"])
     request = json.load(sys.stdin.buffer)
     # Whatever the function prints goes to the log.
     response = os.fdopen(os.dup(1), "w", encoding="utf-8")
@@ -85,7 +89,3 @@ def main() -> None:
             advantages.append(completion_advantages(value, lengths[number][index], f"result[{number}][{index}]"))
     with response:
         response.write(json.dumps(advantages))
-
-
-if __name__ == "__main__":
-    main()

@@ -19,9 +19,15 @@ use tina_data::Prompt;
 use tina_results::{Comparison, Completion, Group};
 use tokio::{io::AsyncWriteExt as _, process::Command, task::JoinError, time::timeout};
 
-use crate::programs::end_of_log;
+use crate::{
+    ProgramSnapshot,
+    programs::{end_of_log, process_in},
+    python::{PINNED_SOURCES, command_of},
+};
 
-const RUNNER: &str = include_str!("advantage.py");
+/// The config key that names the function's file.
+pub const KEY: &str = "algorithm.advantage_path";
+const RUNNER: [&str; 2] = ["call_advantage", include_str!("advantage.py")];
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +58,9 @@ pub struct AdvantageFunction {
     path: String,
     /// The file is read once, so that an edit doesn't change a running run.
     source: Arc<str>,
+    /// The folder with the run's copies of the modules that the file imports.
+    kept_sources: Option<String>,
+    working_folder: PathBuf,
     comparison: Comparison,
     /// Without a log, the function writes to standard error.
     log: Option<PathBuf>,
@@ -61,12 +70,17 @@ impl AdvantageFunction {
     /// Imports the config's file, if it has one, so that a mistake in it shows before the first step.
     pub async fn load(
         config: &RunConfig,
+        snapshot: &ProgramSnapshot,
         log: Option<PathBuf>,
     ) -> Result<Option<Self>, AdvantageError> {
         let Some(path) = &config.algorithm.advantage_path else {
             return Ok(None);
         };
-        let source = fs::read_to_string(path).map_err(|error| AdvantageError {
+        let source = match snapshot.source_of(KEY) {
+            Some(source) => io::read_to_string(source),
+            None => fs::read_to_string(config.working_folder.join(path)),
+        };
+        let source = source.map_err(|error| AdvantageError {
             path: path.clone(),
             source: error.into(),
             end_of_log: String::new(),
@@ -75,6 +89,8 @@ impl AdvantageFunction {
         let function = Self {
             path: path.clone(),
             source: source.into(),
+            kept_sources: snapshot.kept_in().map(str::to_owned),
+            working_folder: config.working_folder.clone(),
             comparison: Comparison::new(config),
             log,
         };
@@ -116,8 +132,10 @@ impl AdvantageFunction {
             Some(log) => File::options().create(true).append(true).open(log)?.into(),
             None => Stdio::inherit(),
         };
-        let mut child = Command::new("python3")
-            .args(["-u", "-c", RUNNER])
+        let keys = json!({"kept_sources": self.kept_sources});
+        let words = command_of("python3", &[PINNED_SOURCES, RUNNER], &keys);
+        let mut child = Command::from(process_in(&self.working_folder, &words[0]))
+            .args(&words[1..])
             .env("PYTHONHASHSEED", "0")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -31,7 +31,7 @@ pub use self::{
     code::{SandboxCheckError, SandboxUnavailable},
     error::ScoringError,
     judge::{JudgeError, JudgeRequestError},
-    programs::{ProgramDigests, ProgramWatch},
+    programs::{ProgramSnapshot, ProgramWatch},
     scorer::{CompletionToScore, Controls, PromptedCompletion, RecordedGroup, RewardTotal, Scorer},
     test_check::{BrokenTests, TestCheck, TestCheckError, check_tests},
 };

@@ -14,14 +14,14 @@
 //! what they mean.
 //!
 //! `slots` keeps the processes running, `process` is one of them, and `response` parses its output.
-//! `clock` measures the timeouts, and `digests` and `watch` notice when a program's files change.
+//! `clock` measures the timeouts, `snapshot` reads the programs' code, and `watch` notices when it changes.
 
 mod clock;
-mod digests;
 mod error;
 mod process;
 mod response;
 mod slots;
+mod snapshot;
 mod watch;
 
 use std::{
@@ -34,13 +34,14 @@ use serde_json::Value;
 use tina_run::logs::last_lines;
 use tokio::sync::oneshot;
 
+pub(crate) use self::process::process_in;
 use self::slots::{Job, Slots};
 pub use self::{
     clock::{Pause, ProgramClock},
-    digests::ProgramDigests,
     error::{BrokenProgram, ProgramError},
     response::ProgramResponse,
-    watch::ProgramWatch,
+    snapshot::ProgramSnapshot,
+    watch::{ProgramFiles, ProgramWatch},
 };
 
 /// A reward gets this long to finish a cancelled request, because a new process would repeat its imports.
@@ -51,6 +52,7 @@ pub struct ProgramSpec {
     /// The program's purpose, for error messages.
     pub name: String,
     pub command: Vec<String>,
+    pub files: ProgramFiles,
     /// The user's code that the command calls, if the command itself is Tina's. Errors name it.
     pub wrapped: Option<String>,
     /// The number of concurrent processes.
@@ -158,8 +160,8 @@ impl ProgramPool {
             biased;
             Ok(answer) = answer => Ok(answer),
             given_up = given_up.wait_for(Option::is_some) => {
-                let broken = given_up.ok().and_then(|broken| broken.clone());
-                Err(broken.map_or(ProgramError::ShuttingDown, ProgramError::Broken))
+                let error = given_up.ok().and_then(|error| error.clone());
+                Err(error.unwrap_or(ProgramError::ShuttingDown))
             }
         }
     }

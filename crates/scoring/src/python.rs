@@ -4,9 +4,11 @@
 //! - `call_function.py` imports the file, and calls its function for a run.
 //! - `reward_signature.py` tells how a callable wants to be called, and `reward_source.py` reads the
 //!   file's syntax tree.
-//! - `pinned_sources.py` gives a restarted process the code that the first one has loaded.
+//! - `list_imports.py` finds the user's modules for `imports`, and `pinned_sources.py` gives every process
+//!   the same version of them.
 //! - `list_rewards.py` describes the file for [`inspection`].
 
+pub(crate) mod imports;
 pub mod inspection;
 
 use serde_json::{Value, json};
@@ -14,10 +16,13 @@ use tina_reply::turn::{PLAIN_REPLY, REPLY_TOKENS};
 use tina_reward::{Python, RequestScope};
 
 const BOOTSTRAP: &str = include_str!("python/bootstrap_rewards.py");
+pub(crate) const PINNED_SOURCES: [&str; 2] =
+    ["pinned_sources", include_str!("python/pinned_sources.py")];
+const REWARD_SOURCE: [&str; 2] = ["reward_source", include_str!("python/reward_source.py")];
 /// The names and sources of the modules, in the order of their imports.
 const MODULES: [[&str; 2]; 4] = [
-    ["pinned_sources", include_str!("python/pinned_sources.py")],
-    ["reward_source", include_str!("python/reward_source.py")],
+    PINNED_SOURCES,
+    REWARD_SOURCE,
     [
         "reward_signature",
         include_str!("python/reward_signature.py"),
@@ -35,7 +40,16 @@ pub(crate) fn command(
     more_modules: &[[&str; 2]],
     argument: &Value,
 ) -> Vec<String> {
-    let modules = MODULES.iter().chain(more_modules).flatten().copied();
+    command_of(interpreter, &[&MODULES, more_modules].concat(), argument)
+}
+
+/// Returns the command that runs the last of `modules` with `argument`.
+pub(crate) fn command_of(
+    interpreter: &str,
+    modules: &[[&str; 2]],
+    argument: &Value,
+) -> Vec<String> {
+    let modules = modules.iter().flatten().copied();
     let words = [interpreter, "-u", "-c", BOOTSTRAP].into_iter();
     let mut command: Vec<String> = words.chain(modules).map(str::to_owned).collect();
     command.push(argument.to_string());

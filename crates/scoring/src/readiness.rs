@@ -5,7 +5,7 @@ use std::path::Path;
 use tina_config::{MissingProgramOrKey, RunConfig};
 
 use crate::{
-    SandboxCheckError,
+    ProgramSnapshot, SandboxCheckError,
     advantage::{AdvantageError, AdvantageFunction},
     code::check_sandboxes,
 };
@@ -24,7 +24,7 @@ pub enum NotReady {
 /// Checks the programs, API keys and sandboxes of the config in `file`, and returns notes for the user.
 pub async fn check_rewards(config: &RunConfig, file: &Path) -> Result<Vec<String>, NotReady> {
     config.check_programs_and_keys(file)?;
-    AdvantageFunction::load(config, None).await?;
+    AdvantageFunction::load(config, &ProgramSnapshot::default(), None).await?;
 
     Ok(check_sandboxes(config).await?)
 }

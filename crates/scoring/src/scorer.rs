@@ -37,7 +37,7 @@ pub use self::{
     retry::{Controls, PromptedCompletion},
     total::RewardTotal,
 };
-use crate::{RewardCaller, ScoringError, judge::JudgeClient};
+use crate::{ProgramSnapshot, RewardCaller, ScoringError, judge::JudgeClient};
 
 /// The rewards of a config. Clones share their processes and connections.
 #[derive(Clone)]
@@ -61,8 +61,18 @@ impl Scorer {
         logs: Option<&Path>,
         caller: Option<Arc<dyn RewardCaller>>,
     ) -> Self {
+        Self::start_with_code(config, &ProgramSnapshot::default(), logs, caller)
+    }
+
+    /// Works like [`Self::start`], and no process ever runs other code than that of `snapshot`.
+    pub fn start_with_code(
+        config: &RunConfig,
+        snapshot: &ProgramSnapshot,
+        logs: Option<&Path>,
+        caller: Option<Arc<dyn RewardCaller>>,
+    ) -> Self {
         let rules = (0..config.reward.len())
-            .map(|index| ConfiguredReward::start(config, index, logs))
+            .map(|index| ConfiguredReward::start(config, snapshot, index, logs))
             .collect();
         Self {
             rules,

@@ -17,6 +17,7 @@ fn run_with_teacher(
             ..config().teacher
         },
         prefixes: PromptPrefixes::default(),
+        identity: TeacherIdentity::default(),
     };
     let mut train = settings();
     train.learner.weight_decay = 0.0;

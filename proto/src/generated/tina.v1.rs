@@ -42,6 +42,23 @@ pub struct RunSpec {
     /// worker must drop its samples.
     #[prost(string, repeated, tag = "60")]
     pub suite_digests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Unset without a teacher.
+    #[prost(message, optional, tag = "61")]
+    pub teacher: ::core::option::Option<TeacherIdentity>,
+}
+/// The teacher that the run began with. A learner refuses other weights. A digest is unset if the
+/// coordinator's machine lacks the files, or if they are pinned to a commit on the Hub.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TeacherIdentity {
+    /// The digest of teacher.source.
+    #[prost(string, optional, tag = "1")]
+    pub model_digest: ::core::option::Option<::prost::alloc::string::String>,
+    /// The SHA-256 of the weights of teacher.adapter, in hex.
+    #[prost(string, optional, tag = "2")]
+    pub adapter_digest: ::core::option::Option<::prost::alloc::string::String>,
+    /// The folder with the run's copy of that adapter, on the coordinator's machine.
+    #[prost(string, optional, tag = "3")]
+    pub adapter_copy: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SamplingParams {

@@ -3,7 +3,7 @@
 `base` has the public methods, `run_inputs` the files that start a run, and `loop` the training loop. `sft_trainer` and
 `rollout_trainer` supply the data, the metrics and the evaluation, and the other trainers add a loss to the
 latter. `episodes` plays conversations with `tools`, whose calls `responses` parses. The other modules handle
-`callbacks`, `checkpoints`, `settings`, `reward_functions`, `metrics`, experiment `trackers` and the Hugging Face `hub`.
+`callbacks`, `checkpoints`, `settings`, `reward_functions`, `reward_code`, `metrics`, experiment `trackers` and the Hugging Face `hub`.
 """
 
 from tina_rl.config import AsyncGRPOConfig, GRPOConfig, RLOOConfig, SFTConfig

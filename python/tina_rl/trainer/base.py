@@ -306,7 +306,14 @@ class Trainer(abc.ABC):
             batches = inputs.write_batches(plan.batches)
             overrides = run_inputs.overrides(self.args)
             options = RunOptions(
-                overrides, resume, batches, plan.episode_tokens, self._score, self._play, files.hub_variables
+                overrides,
+                resume,
+                batches,
+                plan.episode_tokens,
+                plan.reward_digests,
+                self._score,
+                self._play,
+                files.hub_variables,
             )
             run = Run(config, options)
             run.wait_until_ready()

@@ -31,6 +31,7 @@ from tina_rl.trainer.base import Trainer
 from tina_rl.trainer.compatibility import refuse_arguments
 from tina_rl.trainer.episodes import Episode, EpisodePlayer, EpisodeRules, set_completion
 from tina_rl.trainer.prompts import PromptEncoder
+from tina_rl.trainer.reward_code import code_digest
 from tina_rl.trainer.reward_functions import RewardFunction, call_functions, check_functions, function_names
 from tina_rl.trainer.row_batches import RowBatches, is_dynamic
 from tina_rl.trainer.run_inputs import EPISODE_TOKENS_KEY, RunPlan
@@ -244,7 +245,7 @@ class RolloutTrainer(Trainer):
         if self._held_out is not None:
             keys.update(self._write_held_out(folder, tokenizer, self._held_out, episode_tokens))
         self._fixed_inputs = self._inputs_fixed_at_start()
-        return RunPlan(schedule, keys, batches, episode_tokens)
+        return RunPlan(schedule, keys, batches, episode_tokens, list(map(code_digest, self.reward_funcs)))
 
     def _training_rows(self) -> Any:
         dataset = self.train_dataset

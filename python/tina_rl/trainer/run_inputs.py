@@ -49,6 +49,8 @@ class RunPlan:
     batches: Sequence[Sequence[int]] = ()
     # If this is set, the script writes the prompts, and a conversation has at most this many tokens.
     episode_tokens: int | None = None
+    # With these, a resumed run notices an edited reward function.
+    reward_digests: Sequence[str] = ()
 
 
 class RunInputs:

@@ -165,11 +165,9 @@ fn from_run(folder: &Path, name: Option<AdapterName>) -> Result<Opened, Failure>
     let mut model = run.open_text(&print_note)?;
     run.install_chat_template(&mut model)?;
 
-    // A run stores its programs' paths as they were given, usually in the folder above `runs`.
+    // The student's programs will run in another folder.
     let mut config = run.config().clone();
-    if let Some(project) = Path::new(&config.run.dir).parent().map(Path::to_owned) {
-        config.find_programs_in(&project);
-    }
+    config.leave_working_folder();
     let held_out = run.stored_held_out()?;
     let held_out = held_out.map(|all| all.iter().map(|prompt| prompt.id.clone()).collect());
 

@@ -82,14 +82,15 @@ fn caveats(report: &RescoreReport, config: &RunConfig) -> Vec<String> {
     let mut caveats = Vec::new();
     if config.data.pass_rate.is_some() {
         caveats.push(
-            "data.pass_rate has chosen the examples before step 1, and a fork doesn't repeat that choice. If you \
-             have changed which completions are correct, start a new run instead"
+            "data.pass_rate has chosen the examples before step 1, with the reward of that time. If you \
+             have changed which completions are correct, a fork chooses again for its own steps; to replace \
+             all of them, start a new run"
                 .to_owned(),
         );
     }
     for name in &report.kept_rewards {
         caveats.push(format!(
-            "reward {name:?} keeps its stored scores, because its definition is unchanged"
+            "reward {name:?} keeps its stored scores wherever its definition and its inputs are unchanged"
         ));
     }
     if let [first, ..] = report.skipped_steps[..] {

@@ -19,6 +19,8 @@ pub struct CallerOptions {
     /// If this is set, the caller writes the prompts and runs the episodes, and the dataset's rows
     /// are placeholders. The value limits the length of a conversation.
     pub episode_tokens: Option<u32>,
+    /// A digest of the code of each reward function, in the order of the config.
+    pub reward_digests: Vec<String>,
 }
 
 #[derive(Debug)]

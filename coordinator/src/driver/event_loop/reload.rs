@@ -1,19 +1,21 @@
 //! Executes `tina control reload`, with the result of a stop and a resume.
 //!
-//! 1. New processes load the edited programs and are tried, while the old ones go on scoring.
+//! 1. The run keeps a copy of the edited programs. New processes load it and are tried, while the old ones
+//!    go on scoring.
 //! 2. If that works, the scheduler and the journal drop the open rounds, and the learner finishes its step.
 //! 3. The programs are exchanged, and the journal forgets what the old ones have scored since that step.
 //! 4. Once the old programs' last results have arrived and were ignored, the rounds open again.
 
 use std::{
     error::Error,
+    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use futures::future::OptionFuture;
 use tina_base::{RoundId, Version, threads};
-use tina_config::{ENVIRONMENT_REWARD, RunConfig};
+use tina_config::{CONFIG_FILE, ConfigSource, ENVIRONMENT_REWARD, RunConfig, SettingChange};
 use tina_data::Prompt;
 use tina_environment::Environment;
 use tina_exploration::Exploration;
@@ -27,7 +29,7 @@ use tina_run::{
 };
 use tina_scheduler::{Event, StopPolicy};
 use tina_scoring::{
-    ProgramDigests, ProgramWatch, PromptedCompletion, Scorer, advantage::AdvantageFunction,
+    ProgramSnapshot, ProgramWatch, PromptedCompletion, Scorer, advantage::AdvantageFunction,
 };
 
 use super::{EventLoop, TaskResult};
@@ -52,7 +54,7 @@ pub(super) struct AdvantageInput {
 
 /// The edited programs, which are running and have responded.
 pub(in crate::driver) struct LoadedPrograms {
-    digests: ProgramDigests,
+    snapshot: ProgramSnapshot,
     scorer: Scorer,
     advantage_function: Option<AdvantageFunction>,
     environment: Option<Environment>,
@@ -61,13 +63,14 @@ pub(in crate::driver) struct LoadedPrograms {
 
 impl std::fmt::Debug for LoadedPrograms {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.digests.fmt(out)
+        self.snapshot.identity.fmt(out)
     }
 }
 
 /// A message from one of a reload's background tasks.
 #[derive(Debug)]
 pub(in crate::driver) enum ReloadProgress {
+    Read(Result<Box<ProgramSnapshot>, LoadError>),
     Loaded(Result<Box<LoadedPrograms>, LoadError>),
     /// All tasks of the old programs have ended.
     Switched(Exploration),
@@ -83,14 +86,24 @@ impl EventLoop {
             .announce(format!("reload ordered by {operator}"));
         self.changes.reload = Some(Reload::Loading(operator, reply));
 
-        let loading = self.load_programs();
+        let config = self.config.clone();
+        let source = self.settings.choices.source.clone();
+        let run_dir = PathBuf::from(&self.shared.spec.run_dir);
+        let reading =
+            threads::run_blocking(move || read_programs(&config, source.as_deref(), &run_dir));
+        self.continue_after(async move {
+            ReloadProgress::Read(reading.await.unwrap_or_else(|error| Err(error.into())))
+        });
+    }
+
+    fn continue_after(&self, task: impl Future<Output = ReloadProgress> + Send + 'static) {
         let results = self.results.clone();
         threads::spawn(async move {
             // A run that ends mustn't leave the new processes behind.
             tokio::select! {
                 biased;
                 () = results.closed() => {}
-                loaded = loading => drop(results.send(TaskResult::Reload(ReloadProgress::Loaded(loaded)))),
+                progress = task => drop(results.send(TaskResult::Reload(progress))),
             }
         });
     }
@@ -113,6 +126,7 @@ impl EventLoop {
 
     fn load_programs(
         &self,
+        snapshot: ProgramSnapshot,
     ) -> impl Future<Output = Result<Box<LoadedPrograms>, LoadError>> + use<> {
         let config = self.config.clone();
         let scorer = self.scorer.clone();
@@ -130,28 +144,41 @@ impl EventLoop {
         let environment = self.episodes.as_ref().zip(prompt).map(|(episodes, task)| {
             let params = self.prompts.params(round, Some(&task));
             let log = RunFolder::log_in(run_dir, ENVIRONMENT_REWARD);
-            episodes.reload_environment(round, &task, params, log)
+            episodes.reload_environment(round, &task, params, log, &snapshot)
         });
 
         async move {
-            // If a file is edited after this, the watch reports it.
-            let digests = hash_programs(config.clone()).await?;
-            let reloading = scorer.reload(&config, &logs, tokenizer, &controls, example);
+            let reloading = scorer.reload(&config, &snapshot, &logs, tokenizer, &controls, example);
             Ok(Box::new(LoadedPrograms {
-                digests,
                 scorer: reloading.await?,
-                advantage_function: reload_advantages(&config, advantage_log, advantage_input)
-                    .await?,
+                advantage_function: reload_advantages(
+                    &config,
+                    &snapshot,
+                    advantage_log,
+                    advantage_input,
+                )
+                .await?,
                 environment: OptionFuture::from(environment.flatten())
                     .await
                     .transpose()?,
                 former_best_steps: journal.read(JournalReader::former_best_steps).await?,
+                snapshot,
             }))
         }
     }
 
     pub(super) fn continue_reload(&mut self, progress: ReloadProgress) {
         match (progress, self.changes.reload.take()) {
+            (ReloadProgress::Read(read), reload) => {
+                self.changes.reload = reload;
+                match read {
+                    Ok(snapshot) => {
+                        let loading = self.load_programs(*snapshot);
+                        self.continue_after(async { ReloadProgress::Loaded(loading.await) });
+                    }
+                    Err(error) => self.continue_reload(ReloadProgress::Loaded(Err(error))),
+                }
+            }
             (ReloadProgress::Loaded(loaded), Some(Reload::Loading(operator, reply))) => {
                 let answer = self.hold_for(loaded, operator);
                 self.reporter.report_now(&self.scheduler);
@@ -191,21 +218,19 @@ impl EventLoop {
         self.changes.reload = Some(Reload::AwaitingStep(programs));
         self.scheduler.hold();
         self.handle(Event::Tick);
-        // The run may end before the switch, and a resume can't tell that an imported module was edited.
+        // The run may end before the switch, and a resume can't tell that a program's data file was edited.
         self.write(JournalWrite::DiscardOpenSteps(step));
         self.switch_programs_if_due();
         Ok(message)
     }
 
     fn describe_reload(&self, programs: &LoadedPrograms, step: u64) -> String {
-        let changed = programs
-            .digests
-            .changed_since(&self.scoring_inputs.programs);
-        let files: Vec<&str> = changed.map(String::as_str).collect();
+        let identity = &programs.snapshot.identity;
+        let files = identity.changed_since(&self.scoring_inputs.programs);
         if files.is_empty() {
             return format!(
-                "reloaded after step {step}. No file that the config names has changed, so earlier \
-                 evaluations still count"
+                "reloaded after step {step}. No code that the run uses has changed, so earlier \
+                 evaluations still count. A reload doesn't read the dataset again"
             );
         }
         format!("reloaded after step {step}: {}", files.join(", "))
@@ -248,9 +273,9 @@ impl EventLoop {
 
     /// Makes the writes of a resume. The digests come last, so that a crash doesn't hide the change.
     fn record_reload(&mut self, programs: &LoadedPrograms, step: u64) {
-        let (digests, earlier) = (&programs.digests, &self.scoring_inputs.programs);
-        let is_edited = digests.changed_since(earlier).next().is_some();
-        if digests.has_other_eval_program(earlier, &self.config) {
+        let (identity, earlier) = (&programs.snapshot.identity, &self.scoring_inputs.programs);
+        let is_edited = !identity.changed_since(earlier).is_empty();
+        if identity.has_other_eval_program(earlier, &self.config) {
             self.supersede_evaluations(programs.former_best_steps.clone());
         }
         if !self.reporter.is_evaluated(step) {
@@ -267,11 +292,11 @@ impl EventLoop {
         }
 
         let mut stage = self.stage_after(step);
-        stage.digests.programs = digests.by_file().clone();
+        stage.digests.programs = identity.clone();
         stage.is_reloaded = true;
         self.settings.continue_with(stage);
         self.write(self.settings.journal_write());
-        self.write(JournalWrite::ProgramDigests(digests.to_json()));
+        self.write(JournalWrite::ProgramDigests(identity.to_json()));
     }
 
     fn supersede_evaluations(&mut self, mut best_steps: Vec<u64>) {
@@ -291,8 +316,8 @@ impl EventLoop {
 
     /// The old processes end when their last task has.
     fn use_programs(&mut self, programs: LoadedPrograms) {
-        self.program_watch = ProgramWatch::new(&programs.digests);
-        self.scoring_inputs.programs = programs.digests;
+        self.program_watch = ProgramWatch::new(&programs.snapshot);
+        self.scoring_inputs.programs = programs.snapshot.identity;
         self.advantage_function = programs.advantage_function;
         self.reporter.set_scorer(programs.scorer.clone());
         self.scorer = programs.scorer;
@@ -323,17 +348,52 @@ impl EventLoop {
     }
 }
 
-async fn hash_programs(config: Arc<RunConfig>) -> Result<ProgramDigests, LoadError> {
-    Ok(threads::run_blocking(move || ProgramDigests::compute(&config)).await?)
+/// Settings that decide scores have been edited, and the run would go on with the old ones.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a reload applies only code, but {file} has other settings: {}. Undo that edit, or apply it in a fork: \
+     `tina up {file} --from {run}`",
+    .changes.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+)]
+struct EditedSettings {
+    file: PathBuf,
+    run: PathBuf,
+    changes: Vec<SettingChange>,
+}
+
+/// If a file is edited after this, the watch reports it. This function blocks.
+fn read_programs(
+    config: &RunConfig,
+    source: Option<&ConfigSource>,
+    run_dir: &Path,
+) -> Result<Box<ProgramSnapshot>, LoadError> {
+    let mut edits = Vec::new();
+    if let Some(source) = source {
+        edits.push((source.path.clone(), source.scoring_edits()?));
+    }
+    let stored = run_dir.join(CONFIG_FILE);
+    if let Ok(text) = fs::read_to_string(&stored) {
+        let changes = SettingChange::of_scoring(config, &RunConfig::from_toml(&text)?);
+        edits.push((stored, changes));
+    }
+    if let Some((file, changes)) = edits.into_iter().find(|(_, changes)| !changes.is_empty()) {
+        let run = run_dir.to_owned();
+        return Err(EditedSettings { file, run, changes }.into());
+    }
+
+    let mut snapshot = ProgramSnapshot::take(config);
+    snapshot.keep_in(run_dir)?;
+    Ok(Box::new(snapshot))
 }
 
 /// An error in the function's body only shows in a call, and would fail the run at its next step.
 async fn reload_advantages(
     config: &RunConfig,
+    snapshot: &ProgramSnapshot,
     log: PathBuf,
     input: Option<AdvantageInput>,
 ) -> Result<Option<AdvantageFunction>, LoadError> {
-    let function = AdvantageFunction::load(config, Some(log)).await?;
+    let function = AdvantageFunction::load(config, snapshot, Some(log)).await?;
     if let (Some(function), Some(input)) = (&function, input) {
         function
             .apply(input.step, input.groups, input.prompts)

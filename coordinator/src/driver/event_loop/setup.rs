@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, mem::take, sync::Arc};
 
+use tina_base::threads;
 use tina_config::RunConfig;
 use tina_data::{PromptFrame, SftSchedule};
 use tina_exploration::{Exploration, ScoringInputs};
@@ -9,7 +10,7 @@ use tina_model::TextModel;
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
 use tina_run::{
-    folder::RunFolder,
+    folder::{FolderError, RunFolder},
     improvement::current_improvement,
     journal::{JournalReader, JournalWrite, ResumeState},
     settings_history::SettingsHistory,
@@ -17,7 +18,7 @@ use tina_run::{
 use tina_run_store::{StoreUploader, UploadTask};
 use tina_scheduler::{Scheduler, StopPolicy};
 use tina_scoring::{
-    Controls, ProgramDigests, ProgramWatch, Scorer, advantage::AdvantageFunction,
+    Controls, ProgramSnapshot, ProgramWatch, Scorer, advantage::AdvantageFunction,
     failures::FailureTracker,
 };
 use tina_trackers::{TrackerTasks, Trackers};
@@ -50,7 +51,6 @@ pub(in crate::driver) struct Channels {
 struct ModeParts {
     roles: Roles,
     policies: Policies,
-    programs: ProgramDigests,
     training: TrainingParts,
 }
 
@@ -75,6 +75,7 @@ struct TrainingParts {
 impl ModeParts {
     async fn start(
         mode: RunMode,
+        programs: &ProgramSnapshot,
         config: &Arc<RunConfig>,
         text: &TextModel,
         folder: &RunFolder,
@@ -83,16 +84,16 @@ impl ModeParts {
     ) -> Result<Self, CoordinatorError> {
         match mode {
             RunMode::Training(training) => {
-                Self::for_training(*training, config, text, folder, resumed, channels).await
+                Self::for_training(*training, programs, config, text, folder, resumed, channels)
+                    .await
             }
-            RunMode::Evaluation(evaluation) => {
-                Ok(Self::for_evaluation(evaluation, config, channels))
-            }
+            RunMode::Evaluation(evaluation) => Ok(Self::for_evaluation(evaluation, channels)),
         }
     }
 
     async fn for_training(
         training: Training,
+        programs: &ProgramSnapshot,
         config: &Arc<RunConfig>,
         text: &TextModel,
         folder: &RunFolder,
@@ -100,11 +101,11 @@ impl ModeParts {
         channels: &Channels,
     ) -> Result<Self, CoordinatorError> {
         let advantage_function =
-            AdvantageFunction::load(config, Some(folder.log("advantage"))).await?;
+            AdvantageFunction::load(config, programs, Some(folder.log("advantage"))).await?;
         let journal = &channels.shared.journal;
         let history = &training.history;
         let scoring_inputs = ScoringInputs {
-            programs: history.programs.clone(),
+            programs: programs.identity.clone(),
             rows_digest: training.record.origin.rows_digest.clone(),
         };
         let exploration =
@@ -126,7 +127,6 @@ impl ModeParts {
         Ok(Self {
             roles: Roles::default(),
             policies: Policies::for_training(channels.shared.adapters.clone(), adapters, config),
-            programs: training.history.programs,
             training: TrainingParts {
                 advantage_function,
                 exploration,
@@ -151,15 +151,29 @@ impl ModeParts {
         })
     }
 
-    fn for_evaluation(evaluation: Evaluation, config: &RunConfig, channels: &Channels) -> Self {
+    fn for_evaluation(evaluation: Evaluation, channels: &Channels) -> Self {
         let memory = channels.shared.adapters.clone();
         Self {
             roles: Roles::new(evaluation.keep_workers),
             policies: Policies::for_evaluation(memory, evaluation.policies),
-            programs: ProgramDigests::compute(config),
             training: TrainingParts::default(),
         }
     }
+}
+
+/// A training run has already read its programs, to compare them with its history.
+async fn keep_programs(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+) -> Result<ProgramSnapshot, CoordinatorError> {
+    let read = prepared.training().map(|one| one.history.programs.clone());
+    let (config, run_dir) = (prepared.config.clone(), folder.path().to_owned());
+    let keeping = threads::run_blocking(move || {
+        let mut snapshot = read.unwrap_or_else(|| ProgramSnapshot::take(&config));
+        snapshot.keep_in(&run_dir)?;
+        Ok::<_, FolderError>(snapshot)
+    });
+    Ok(keeping.await??)
 }
 
 fn start_uploader(saver: SnapshotWriter, folder: &RunFolder, channels: &Channels) -> StoreUploader {
@@ -182,8 +196,10 @@ impl EventLoop {
         channels: Channels,
         started: Instant,
     ) -> Result<Self, CoordinatorError> {
+        let programs = keep_programs(&prepared, folder).await?;
         let episodes =
-            Episodes::in_environment(&prepared, folder, channels.results.clone()).await?;
+            Episodes::in_environment(&prepared, &programs, folder, channels.results.clone())
+                .await?;
         let plan = plan::plan(&prepared, folder, &resumed);
         let local_workers = launch::local_workers(&prepared);
         let done = resumed.tail.last().map_or(0, |record| record.step);
@@ -195,14 +211,23 @@ impl EventLoop {
             .config
             .max_positions
             .saturating_sub(prepared.data.longest_prompt());
-        let starting = ModeParts::start(prepared.mode, &config, &text, folder, &resumed, &channels);
+        let starting = ModeParts::start(
+            prepared.mode,
+            &programs,
+            &config,
+            &text,
+            folder,
+            &resumed,
+            &channels,
+        );
         let parts = starting.await?;
 
         let training = parts.training;
         let journal = channels.shared.journal.clone();
         let write = move |prompts| journal.write(JournalWrite::Prompts(prompts));
         let caller_rewards = training.caller.as_ref().map(Caller::for_rewards);
-        let scorer = Scorer::start(&config, Some(&folder.logs()), caller_rewards);
+        let scorer =
+            Scorer::start_with_code(&config, &programs, Some(&folder.logs()), caller_rewards);
         let mut event_loop = Self {
             scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
             stop_policy: StopPolicy::new(config.clone(), &resumed.without_signal),
@@ -224,7 +249,7 @@ impl EventLoop {
             advantage_function: training.advantage_function,
             exploration: training.exploration,
             scoring_inputs: training.scoring_inputs,
-            program_watch: ProgramWatch::new(&parts.programs),
+            program_watch: ProgramWatch::new(&programs),
             failures: FailureTracker::default(),
             controls: Controls::default(),
             in_training: (0, Vec::new()),
@@ -256,7 +281,7 @@ impl EventLoop {
             event_loop.scheduler.supervise(workers);
         }
         event_loop.warn_all(training.program_warnings);
-        event_loop.write(JournalWrite::ProgramDigests(parts.programs.to_json()));
+        event_loop.write(JournalWrite::ProgramDigests(programs.identity.to_json()));
         event_loop.warn_all(training.input_warnings);
         event_loop.warn_all(suite_warnings);
         event_loop.list_changes();

@@ -57,6 +57,7 @@ impl Choices {
         }
         let given = config.to_toml();
         Self {
+            source: None,
             given,
             live: LiveValues::default(),
             origins,

@@ -4,6 +4,7 @@ use tina_config::PromptStyle;
 use tina_data::{Prompt, PromptFrame, PromptRenderer, suites::Suite};
 use tina_results::advice::caveats;
 use tina_run::{
+    ProgramIdentity,
     journal::JournalReader,
     open::{
         Run,
@@ -90,6 +91,25 @@ pub(super) fn of_templates(
         warnings.extend(warning.map(|warning| warning + remedy));
     }
     Ok(warnings)
+}
+
+/// Returns a warning for each file of `programs` that the run has had in another version.
+pub(super) fn of_programs(
+    run: Option<&Run>,
+    programs: &ProgramIdentity,
+) -> Result<Vec<String>, EvalError> {
+    let Some(journal) = run.and_then(Run::journal) else {
+        return Ok(Vec::new());
+    };
+    let earlier = ProgramIdentity::from_json(&journal.program_digests()?);
+    let warning = |file| {
+        format!(
+            "The program file {file} differs from the run's, so these scores aren't comparable with those \
+             of its training."
+        )
+    };
+    let changed = programs.changed_since(&earlier).into_iter();
+    Ok(changed.map(warning).collect())
 }
 
 fn cut_short(options: &EvaluationOptions, suite: &Suite) -> Option<String> {

@@ -11,8 +11,7 @@ use tina_data::{
 use tina_model::{LoraConfig, TextModel};
 use tina_results::{measure::Measure, summary::comparable};
 use tina_reward::{Accuracy, Reward, RewardKind};
-use tina_run::open::Run;
-use tina_scoring::ProgramDigests;
+use tina_run::{ProgramIdentity, open::Run};
 
 use super::{
     EvaluationOptions, SuiteExamples, adapters, caveats, options::OptionError,
@@ -47,6 +46,11 @@ pub(super) fn load(
     let prompts = &rendered.prompts;
     let mut caveats = caveats::of_templates(&subject, &suites)?;
     caveats.extend(rendered.caveats);
+    let mut programs = ProgramIdentity::default();
+    if options.own_rewards {
+        programs = stored::scoring_programs(&options.config);
+    }
+    caveats.extend(caveats::of_programs(stored_run, &programs)?);
     for warning in &caveats {
         note(format!("warning: {warning}"));
     }
@@ -57,10 +61,13 @@ pub(super) fn load(
     note(describe(options, &data, &sizes, &names));
     let max_tokens = fit_into_context(options.max_tokens, &text, &data, note)?;
     let adapters = names.iter().zip(&policies);
-    let fingerprint =
-        stored::fingerprint(options, max_tokens, adapters, &sizes, &rendered.benchmarks);
+    let has_rows = prompts.iter().any(|prompt| prompt.row.is_some());
+    let rows = has_rows.then(|| data.rows_digest());
+    let benchmarks = &rendered.benchmarks;
+    let fingerprint = stored::fingerprint(options, max_tokens, adapters, &sizes, benchmarks, rows);
     let settings = format!("{fingerprint}{}", data.digest());
-    let folder = stored::folder(options, &sizes, &settings, subject.model_digest.as_deref());
+    let model_digest = subject.model_digest.as_deref();
+    let folder = stored::folder(options, &sizes, &settings, model_digest, &programs);
     let mut config = config(options, max_tokens, &folder, &data);
     config.run.steps = names.len().saturating_sub(1) as u64;
     let config = Arc::new(config);
@@ -72,7 +79,7 @@ pub(super) fn load(
         names,
         digests: policies.iter().map(|one| one.version.digest).collect(),
         caveats,
-        run_measure: run_measure(options, stored_run)?,
+        run_measure: run_measure(options, stored_run, &programs)?,
         suites: sizes,
         prompts: data.held_out(usize::MAX),
     };
@@ -124,12 +131,15 @@ fn describe(
 }
 
 /// Returns the measure of the run's own evaluations, if they have the rewards of this one.
-fn run_measure(options: &EvaluationOptions, run: Option<&Run>) -> Result<Measure, EvalError> {
+fn run_measure(
+    options: &EvaluationOptions,
+    run: Option<&Run>,
+    programs: &ProgramIdentity,
+) -> Result<Measure, EvalError> {
     let Some(journal) = run.and_then(Run::journal) else {
         return Ok(Measure::default());
     };
-    let earlier = ProgramDigests::from_json(&journal.program_digests()?);
-    let programs = ProgramDigests::compute(&options.config);
+    let earlier = ProgramIdentity::from_json(&journal.program_digests()?);
     let mut sets = options.run.iter().flat_map(|given| &given.sets);
     let is_overridden = sets.any(|set| set.starts_with("reward") || set.starts_with("eval.reward"));
     if !options.own_rewards

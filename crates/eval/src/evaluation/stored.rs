@@ -4,13 +4,14 @@
 use std::path::{Path, PathBuf};
 
 use tina_base::digest::{hex, sha256};
-use tina_config::Spelling;
+use tina_config::{RunConfig, Spelling, without_paths};
 use tina_coordinator::evaluation::{EvaluationRun, FixedPolicy};
 use tina_run::{
+    ProgramIdentity,
     folder::{EVALUATIONS, JOURNAL_FILE},
     journal::JournalReader,
 };
-use tina_scoring::ProgramDigests;
+use tina_scoring::{ProgramSnapshot, advantage};
 use toml::{Table, Value};
 
 use super::EvaluationOptions;
@@ -27,6 +28,7 @@ pub(super) fn fingerprint<'a>(
     adapters: impl Iterator<Item = (&'a String, &'a FixedPolicy)>,
     suites: &[(String, usize)],
     benchmarks: &[String],
+    rows_digest: Option<String>,
 ) -> String {
     let run = &options.config;
     let adapters = adapters.map(|(name, own)| format!("{name} {}", hex(&own.version.digest)));
@@ -56,11 +58,19 @@ pub(super) fn fingerprint<'a>(
     // These keys are left out by default, so that stored evaluations keep their fingerprints.
     let reasoning = ("require_reasoning", Value::from(true));
     let verified = ("benchmarks", Value::from(benchmarks.to_vec()));
+    let rows = rows_digest.map(|digest| ("fields for rewards", Value::from(digest)));
+    let environment = &run.environment;
+    let command = without_paths(&format!("{:?}", environment.command));
+    let limits = (environment.max_calls, environment.max_tokens);
+    let environment = ("environment", format!("{command} {limits:?}").into());
+    let has_environment = options.own_rewards && run.has_environment();
 
     let table: Table = all
         .into_iter()
         .chain(options.own_rewards.then_some(rewards))
         .chain(run.data.require_reasoning.then_some(reasoning))
+        .chain(rows)
+        .chain(has_environment.then_some(environment))
         .chain((!benchmarks.is_empty()).then_some(verified))
         .map(|(key, value)| (key.to_owned(), value))
         .collect();
@@ -74,6 +84,7 @@ pub(super) fn folder(
     suites: &[(String, usize)],
     settings: &str,
     model_digest: Option<&str>,
+    programs: &ProgramIdentity,
 ) -> PathBuf {
     if let Some(out) = &options.out {
         return out.clone();
@@ -89,7 +100,7 @@ pub(super) fn folder(
 
     // The settings have the locations of the model and of programs, whose files may have changed since.
     let usual = hashed_folder(options, &names, settings);
-    let changed = changed_content(options, &usual, model_digest);
+    let changed = changed_content(&usual, model_digest, programs);
     hashed_folder(options, &names, &format!("{settings}{changed}"))
 }
 
@@ -126,9 +137,9 @@ pub(super) fn adapters_done(
     {
         differences.push("  the base model's weights".to_owned());
     }
-    let earlier = ProgramDigests::from_json(&reader.program_digests()?);
-    let programs = ProgramDigests::compute(&run.config);
-    let edited = programs.changed_since(&earlier);
+    let earlier = ProgramIdentity::from_json(&reader.program_digests()?);
+    let programs = scoring_programs(&run.config);
+    let edited = programs.changed_since(&earlier).into_iter();
     differences.extend(edited.map(|file| format!("  the program file {file}")));
     if !differences.is_empty() {
         return Err(EvalError::OtherEvaluation {
@@ -139,12 +150,18 @@ pub(super) fn adapters_done(
     Ok(reader.evals()?.len())
 }
 
+/// An evaluation computes no advantages. This function blocks.
+pub(super) fn scoring_programs(config: &RunConfig) -> ProgramIdentity {
+    let identity = ProgramSnapshot::take(config).identity;
+    identity.only(|key| key != advantage::KEY)
+}
+
 /// Describes the weights and reward programs that differ from those of the stored evaluation in
 /// `folder`. Whoever opens the evaluation reports a damaged journal.
 fn changed_content(
-    options: &EvaluationOptions,
     folder: &Path,
     model_digest: Option<&str>,
+    programs: &ProgramIdentity,
 ) -> String {
     let Ok(Some(journal)) = JournalReader::open(&folder.join(JOURNAL_FILE)) else {
         return String::new();
@@ -156,10 +173,9 @@ fn changed_content(
         changed += is;
     }
 
-    let earlier = ProgramDigests::from_json(&journal.program_digests().unwrap_or_default());
-    let programs = ProgramDigests::compute(&options.config);
-    if programs.changed_since(&earlier).next().is_some() {
-        changed += &programs.to_json();
+    let earlier = ProgramIdentity::from_json(&journal.program_digests().unwrap_or_default());
+    if !programs.is_confirmed_by(&earlier) {
+        changed += &programs.cache_key();
     }
     changed
 }

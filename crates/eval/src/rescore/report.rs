@@ -1,8 +1,12 @@
 //! Compares the recorded rewards of each step with the new ones.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use serde::Serialize;
+use tina_base::SampleId;
 use tina_results::{Comparison, Completion, Group, statistics::mean_if_any};
 use tina_scoring::RecordedGroup;
 
@@ -16,7 +20,7 @@ const MIN_SHIFT: f64 = 1e-9;
 #[derive(Debug, Default, Serialize)]
 pub struct RescoreReport {
     pub steps: Vec<StepChange>,
-    /// The first step in which any completion has another reward, or another correctness.
+    /// The first step in which any completion has another reward, correctness or advantage.
     pub first_affected_step: Option<u64>,
     /// Of the completions whose advantage changes sign, those whose advantage moves furthest.
     pub examples: Vec<ChangedCompletion>,
@@ -51,7 +55,8 @@ pub struct ChangedCompletion {
     pub completion: String,
     pub reward_before: Option<f64>,
     pub reward_after: Option<f64>,
-    /// This is the distance from the group's mean, before any scaling.
+    /// This is the distance from the group's mean, before any scaling. If the advantage function has been
+    /// edited, it is the mean of that function's result.
     pub advantage_before: f64,
     pub advantage_after: f64,
 }
@@ -62,10 +67,15 @@ impl ChangedCompletion {
     }
 }
 
+/// What `algorithm.advantage_path` gave each completion and what it gives now, for all tokens or for each.
+pub(super) type OwnAdvantages = HashMap<SampleId, [Vec<f64>; 2]>;
+
 /// How a step's rewards were aggregated, and how they would be now.
 pub(super) struct Comparisons {
     pub(super) recorded: Comparison,
     pub(super) rescored: Comparison,
+    /// This is empty unless the function has been edited.
+    pub(super) own: OwnAdvantages,
 }
 
 impl RescoreReport {
@@ -84,9 +94,17 @@ impl RescoreReport {
         };
 
         for (group, new_group) in recorded.iter().zip(rescored) {
-            let before = advantages(&comparisons.recorded, &group.completions);
-            let after = advantages(&comparisons.rescored, new_group);
+            let mut before = advantages(&comparisons.recorded, &group.completions);
+            let mut after = advantages(&comparisons.rescored, new_group);
             for (at, (old, new)) in group.completions.iter().zip(new_group).enumerate() {
+                if let Some([was, is]) = comparisons.own.get(&new.id()) {
+                    before[at] = mean_if_any(was.iter().copied()).unwrap_or_default();
+                    after[at] = mean_if_any(is.iter().copied()).unwrap_or_default();
+                    let mut pairs = was.iter().zip(is);
+                    if pairs.any(|(was, is)| (was - is).abs() > MIN_SHIFT) {
+                        self.first_affected_step.get_or_insert(step);
+                    }
+                }
                 let has_other_sign = before[at].partial_cmp(&0.0) != after[at].partial_cmp(&0.0);
                 let has_other_advantage =
                     has_other_sign || (before[at] - after[at]).abs() > MIN_SHIFT;
@@ -203,10 +221,12 @@ mod tests {
             }),
             completions: group(before),
             is_in_batch: true,
+            kept: BTreeSet::new(),
         };
         let comparisons = Comparisons {
             recorded: Comparison::Sum,
             rescored: Comparison::Sum,
+            own: OwnAdvantages::new(),
         };
         let mut report = RescoreReport::default();
         report.add_step(7, &[recorded], &[group(after)], &comparisons);

@@ -21,10 +21,11 @@ use tina_data::Dataset;
 use tina_model::{LoraModule, TextModel};
 use tina_reward::Reward;
 use tina_run::{
+    ProgramIdentity,
     folder::{FolderError, JOURNAL_FILE, PASS_RATES},
     journal::JournalReader,
 };
-use tina_scoring::ProgramDigests;
+use tina_scoring::ProgramSnapshot;
 use toml::Table;
 
 use super::InitialAdapter;
@@ -119,6 +120,16 @@ impl Measurement {
     /// Whether these are the results of the run that is resumed or forked.
     pub(crate) fn is_inherited(&self) -> bool {
         self.has_own_copy() || self.is_of_earlier_release
+    }
+
+    /// Whether the code that decides which completions are correct has changed since they were scored.
+    pub(crate) fn has_edited_reward(&self) -> Result<bool, PrepareError> {
+        let Some(journal) = self.done()? else {
+            return Ok(false);
+        };
+        let earlier = ProgramIdentity::from_json(&journal.program_digests()?);
+        let identity = ProgramSnapshot::take(&self.config).identity;
+        Ok(identity.has_other_eval_program(&earlier, &self.config))
     }
 
     /// Whether any results exist, in the shared cache or in the run directory.
@@ -236,10 +247,20 @@ fn content_digests(config: &RunConfig, text: &TextModel, data: &Dataset) -> Stri
         text.tokenizer.digest(),
         text.stop_token_ids,
         data.rows_digest(),
-        ProgramDigests::compute(config).to_json(),
+        programs_key(config),
         config.data.require_reasoning,
     ])
     .to_string()
+}
+
+fn programs_key(config: &RunConfig) -> String {
+    if !config.has_programs() {
+        // Earlier releases' results without programs stay valid.
+        return ProgramIdentity::default().to_json();
+    }
+    let identity = ProgramSnapshot::take(config).identity;
+    let environment = config.has_environment().then_some(&config.environment);
+    format!("{}{environment:?}", identity.cache_key())
 }
 
 /// Returns the config of the evaluation, and the fingerprint under which the results are cached. The

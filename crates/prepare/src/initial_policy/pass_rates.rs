@@ -33,9 +33,14 @@ pub struct PassRates {
     pub workers_address: Option<SocketAddr>,
 }
 
-/// Whether the run that is resumed or forked has measured these examples.
+/// Whether the run that is forked has measured these examples, with this code of the reward.
 pub fn are_inherited(policy: InitialPolicy<'_>, data: &Dataset) -> Result<bool, PrepareError> {
-    Ok(parts(policy, data)?.iter().all(Measurement::is_inherited))
+    for part in parts(policy, data)? {
+        if !part.is_inherited() || part.has_edited_reward()? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns the pass rates, if that needs no sampling.

@@ -8,7 +8,10 @@ use std::{
 use tina_base::RoundId;
 use tina_config::{ConfigError, ConfigReader, RunConfig, migrate_stored};
 
-use crate::folder::{CONFIG_FILE, JOURNAL_FILE};
+use crate::{
+    folder::{CONFIG_FILE, JOURNAL_FILE},
+    working_folder,
+};
 
 /// Parses a config, as [`RunConfig::parse`] does. `name` identifies the config in error messages,
 /// and relative paths are resolved against `folder`.
@@ -72,6 +75,13 @@ fn located_in(run_dir: &Path, mut config: RunConfig, sets: &[String]) -> RunConf
         if !is_set(sets, "run.name") {
             config.run.name = name.to_string_lossy().into_owned();
         }
+    }
+    if config.has_programs()
+        && let Ok(text) = fs::read_to_string(run_dir.join(CONFIG_FILE))
+        && let Ok(stored) = RunConfig::from_toml(&migrate_stored(&text))
+        && let Some(folder) = working_folder::find(run_dir, &stored)
+    {
+        config.run_programs_in(folder, &stored);
     }
     config
 }

@@ -1,13 +1,12 @@
 //! What a run records about its inputs when it starts. The base model's digest is recorded later, when
 //! the learner has loaded the model.
 
-use std::{fmt, fs, path::Path};
+use std::{fmt, path::Path, sync::Arc};
 
 use serde::{Deserialize, Serialize};
-use tina_base::digest::{hex, sha256};
 use tina_config::RunConfig;
 use tina_data::{Dataset, prompts_to_json, read_chat_template};
-use tina_model_files::{ADAPTER_WEIGHTS, ChatTemplate, ModelSource, TemplateDialect, TextModel};
+use tina_model_files::{ChatTemplate, ModelSource, TemplateDialect, TextModel};
 use tina_reply::{ReplyFormat, Vocabulary};
 
 use crate::{
@@ -15,6 +14,7 @@ use crate::{
     journal::{JournalError, JournalReader, JournalWrite},
     open::{HubCommits, RunError, hub_commits::is_pinned, template_warning},
     provenance::{Provenance, ProvenanceError},
+    teacher_adapter::TeacherAdapter,
     upgrade::stop_tokens,
 };
 
@@ -98,13 +98,11 @@ pub fn local_model_digest(source: &str) -> Option<String> {
     Some(tina_model_files::open(&source).ok()?.digest)
 }
 
-fn teacher_digests(config: &RunConfig) -> [Option<String>; 2] {
-    let teacher = &config.teacher;
-    let adapter = teacher.adapter.as_ref();
-    let weights = adapter.and_then(|folder| fs::read(Path::new(folder).join(ADAPTER_WEIGHTS)).ok());
+fn teacher_digests(config: &RunConfig, adapter: Option<&TeacherAdapter>) -> [Option<String>; 2] {
+    let source = config.teacher.source.as_deref();
     [
-        teacher.source.as_deref().and_then(local_model_digest),
-        weights.map(|weights| hex(&sha256(&weights))),
+        source.and_then(local_model_digest),
+        adapter.map(|adapter| adapter.digest.clone()),
     ]
 }
 
@@ -132,6 +130,7 @@ impl fmt::Display for ChangedInput {
 #[derive(Debug)]
 pub struct RunRecord {
     pub origin: Origin,
+    pub teacher_adapter: Option<Arc<TeacherAdapter>>,
     earlier: Option<Origin>,
     held_out: String,
     fit_warnings: Vec<String>,
@@ -146,6 +145,7 @@ impl RunRecord {
         own_template: Option<&ChatTemplate>,
         text: &TextModel,
         data: &Dataset,
+        teacher_adapter: Option<TeacherAdapter>,
         earlier: Option<Origin>,
     ) -> Result<Self, RunError> {
         let initial_adapter = match &earlier {
@@ -163,7 +163,7 @@ impl RunRecord {
             tokenizer_digest: text.tokenizer.digest(),
             special_tokens: text.special_tokens.clone(),
             stop_token_ids: text.stop_token_ids.clone(),
-            teacher_digests: teacher_digests(config),
+            teacher_digests: teacher_digests(config, teacher_adapter.as_ref()),
             rows_digest: data.rows_digest(),
             initial_adapter,
         };
@@ -174,6 +174,7 @@ impl RunRecord {
             // The template has rendered the dataset, so it may refuse other conversations.
             fit_warnings: tina_data::model_fit_warnings(config, &base_model).unwrap_or_default(),
             origin,
+            teacher_adapter: teacher_adapter.map(Arc::new),
             earlier,
             held_out: prompts_to_json(&data.held_out(usize::MAX)).map_err(damaged)?,
         })

@@ -10,6 +10,12 @@ pub enum ProgramError {
     Broken(Arc<BrokenProgram>),
     #[error("the run is shutting down")]
     ShuttingDown,
+    #[error(
+        "{program}: its processes have ended, and new ones would run other code, because {file} has changed. \
+         Restore the file, or continue with the new code: `tina up CONFIG --resume` for a run, or else repeat \
+         the command"
+    )]
+    Edited { program: String, file: String },
     #[error("the program's response is missing")]
     MissingResponse,
 }

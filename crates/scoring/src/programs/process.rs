@@ -1,6 +1,6 @@
 //! One process of a program, and the lines to and from it.
 
-use std::{io, process::Stdio, time::Duration};
+use std::{io, path::Path, process::Stdio, time::Duration};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
@@ -48,9 +48,8 @@ impl Process {
             None => Stdio::inherit(),
         };
 
-        let mut child = Command::new(program)
+        let mut child = Command::from(process_in(&spec.files.working_folder, program))
             .args(args)
-            .env_remove(TOKEN_VARIABLE)
             .envs(variables)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -170,6 +169,20 @@ impl Drop for Process {
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
+}
+
+/// Prepares a process for the user's code. It runs in `folder`, or in the current folder if that is empty.
+pub(crate) fn process_in(folder: &Path, program: &str) -> std::process::Command {
+    let mut command = if program.contains('/') {
+        std::process::Command::new(folder.join(program))
+    } else {
+        std::process::Command::new(program)
+    };
+    if !folder.as_os_str().is_empty() {
+        command.current_dir(folder);
+    }
+    command.env_remove(TOKEN_VARIABLE);
+    command
 }
 
 fn response_limit(batch: Option<usize>) -> usize {

@@ -13,11 +13,12 @@ use serde_json::Value;
 use tina_base::threads;
 use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use super::{
-    BrokenProgram, MakeRequest, ProgramClock, ProgramResponse, ProgramSpec, end_of_log,
+    BrokenProgram, MakeRequest, ProgramClock, ProgramError, ProgramResponse, ProgramSpec,
+    end_of_log,
     error::{ProcessFailure, StartFailure},
     process::Process,
 };
@@ -31,6 +32,8 @@ const MAX_FAILED_STARTS: u32 = 3;
 const MAX_SILENT_STARTS: u32 = 2;
 /// The pause before a program that failed to start is started again.
 const BACK_OFF: Duration = Duration::from_millis(200);
+/// How long requests wait for a reload, once an edit has left the program without processes.
+const TIME_TO_RELOAD: Duration = Duration::from_secs(300);
 
 pub(super) struct Job {
     pub(super) request: MakeRequest,
@@ -46,7 +49,7 @@ pub(super) struct Job {
 /// The pool's end of the connection to its slots. They end when this is dropped.
 pub(super) struct Slots {
     pub(super) jobs: mpsc::UnboundedSender<Job>,
-    pub(super) given_up: watch::Receiver<Option<Arc<BrokenProgram>>>,
+    pub(super) given_up: watch::Receiver<Option<ProgramError>>,
     pub(super) has_answered: Arc<AtomicBool>,
 }
 
@@ -62,7 +65,9 @@ struct PoolState {
     has_answered: Arc<AtomicBool>,
     failed_starts: AtomicU32,
     silent_starts: AtomicU32,
-    given_up: watch::Sender<Option<Arc<BrokenProgram>>>,
+    /// The slots that start no process, because a file of the program has been edited.
+    held_slots: AtomicU32,
+    given_up: watch::Sender<Option<ProgramError>>,
 }
 
 impl Slots {
@@ -80,6 +85,7 @@ impl Slots {
             has_answered: has_answered.clone(),
             failed_starts: AtomicU32::new(0),
             silent_starts: AtomicU32::new(0),
+            held_slots: AtomicU32::new(0),
             given_up: give_up,
         });
 
@@ -97,6 +103,9 @@ impl Slots {
 /// Keeps one process of the pool running, and restarts it whenever it exits.
 async fn serve(pool: Arc<PoolState>) {
     while pool.given_up.borrow().is_none() {
+        if pool.wait_for_own_code().await.is_break() {
+            return;
+        }
         let number = pool.processes.fetch_add(1, Ordering::Relaxed);
         match Process::start(&pool.spec, number) {
             Ok(process) => {
@@ -202,6 +211,42 @@ impl Request {
 }
 
 impl PoolState {
+    /// Waits while a new process would run other code than the earlier ones. Returns `Break` if the pool
+    /// ends first, as after a reload.
+    async fn wait_for_own_code(&self) -> ControlFlow<()> {
+        let Some(mut file) = self.spec.files.first_edited().await else {
+            return ControlFlow::Continue(());
+        };
+        let program = &self.spec.name;
+        if self.held_slots.fetch_add(1, Ordering::Relaxed) == 0 {
+            tracing::warn!(
+                "{program}: no new process is started, because {file} has changed. Run `tina control \
+                 reload`, or restore the file"
+            );
+        }
+
+        let mut stalled_since = Instant::now();
+        while self.again.upgrade().is_some() && self.given_up.borrow().is_none() {
+            let has_jobs = self.jobs.try_lock().is_ok_and(|jobs| !jobs.is_empty());
+            if !has_jobs || self.held_slots.load(Ordering::Relaxed) < self.spec.slots {
+                stalled_since = Instant::now();
+            } else if stalled_since.elapsed() >= TIME_TO_RELOAD {
+                let program = program.clone();
+                self.given_up
+                    .send_replace(Some(ProgramError::Edited { program, file }));
+                break;
+            }
+
+            sleep(BACK_OFF).await;
+            let Some(edited) = self.spec.files.first_edited().await else {
+                self.held_slots.fetch_sub(1, Ordering::Relaxed);
+                return ControlFlow::Continue(());
+            };
+            file = edited;
+        }
+        ControlFlow::Break(())
+    }
+
     /// Retries a job that a process didn't complete, or marks it unscored. `failure` is `None` if
     /// the process exited cleanly before starting the job.
     fn failed(&self, job: Job, failure: Option<ProcessFailure>) {
@@ -267,14 +312,17 @@ impl PoolState {
     }
 
     fn give_up(&self, source: StartFailure) {
+        let current = std::env::current_dir().unwrap_or_default();
+        let folder = current.join(&self.spec.files.working_folder);
         let broken = BrokenProgram {
             name: self.spec.name.clone(),
             command: self.spec.command.clone(),
             wrapped: self.spec.wrapped.clone(),
-            working_folder: std::env::current_dir().unwrap_or_default(),
+            working_folder: folder.components().collect(),
             source,
             end_of_log: end_of_log(self.spec.log.as_deref()),
         };
-        self.given_up.send_replace(Some(Arc::new(broken)));
+        self.given_up
+            .send_replace(Some(ProgramError::Broken(Arc::new(broken))));
     }
 }

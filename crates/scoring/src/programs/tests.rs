@@ -10,6 +10,7 @@ use super::*;
 fn start(command: &[&str], slots: u32, timeout_ms: u64) -> ProgramPool {
     ProgramPool::start(ProgramSpec {
         wrapped: None,
+        files: ProgramFiles::default(),
         announces_start: false,
         name: "reward \"mine\"".to_owned(),
         command: command.iter().map(ToString::to_string).collect(),
@@ -162,6 +163,7 @@ async fn a_program_that_cannot_start_fails_with_the_reason() {
     let log = folder.path().join("reward-0.log");
     let program = ProgramPool::start(ProgramSpec {
         wrapped: None,
+        files: ProgramFiles::default(),
         announces_start: false,
         name: "broken".to_owned(),
         command: ["sh", "-c", "echo no such module >&2; exit 1"]
@@ -198,6 +200,7 @@ async fn a_program_may_start_slowly_up_to_the_start_timeout() {
     };
     let spec = |before: &str, start_ms: u64| ProgramSpec {
         wrapped: None,
+        files: ProgramFiles::default(),
         announces_start: false,
         name: "reward \"mine\"".to_owned(),
         command: command(before),
@@ -225,6 +228,7 @@ async fn a_program_may_exit_after_each_reply_and_report_a_reason_and_metrics() {
         echo '{"reason":"'$WHICH'","metrics":{"guesses":2,"won":true,"x":"y"},"reward":1,"id":'$id'}'"#;
     let program = ProgramPool::start(ProgramSpec {
         wrapped: None,
+        files: ProgramFiles::default(),
         announces_start: false,
         name: "environment".to_owned(),
         command: ["sh", "-c", answer].map(str::to_owned).to_vec(),

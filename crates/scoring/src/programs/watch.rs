@@ -1,19 +1,23 @@
 //! Notices when the file of a reward program or of the environment is edited while a run goes on.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
-use tina_base::threads::run_blocking;
+use tina_base::{
+    digest::{hex, sha256},
+    threads::run_blocking,
+};
+use tina_config::RunConfig;
 use tokio::sync::Mutex;
 
-use super::digests::{HashedFile, ProgramDigests, digest, entry_name, modified};
+use super::snapshot::{CodeFile, ProgramSnapshot, modified, read};
 
 /// The files that haven't been reported as changed yet. Clones share them.
 #[derive(Clone, Debug)]
-pub struct ProgramWatch(Arc<Mutex<Vec<HashedFile>>>);
+pub struct ProgramWatch(Arc<Mutex<Vec<CodeFile>>>);
 
 impl ProgramWatch {
-    pub fn new(digests: &ProgramDigests) -> Self {
-        Self(Arc::new(Mutex::new(digests.code.clone())))
+    pub fn new(snapshot: &ProgramSnapshot) -> Self {
+        Self(Arc::new(Mutex::new(snapshot.code.clone())))
     }
 
     /// Returns one warning for each file, when its content first differs from what it was.
@@ -27,35 +31,70 @@ impl ProgramWatch {
         }
 
         let comparing = run_blocking(move || {
-            let changed = files.extract_if(.., has_changed);
+            let changed = files.extract_if(.., |file| has_changed(file));
             changed.map(|file| warning(&file)).collect()
         });
         comparing.await.unwrap_or_default()
     }
 }
 
+/// Where a program runs, and which of its files must not change while it does.
+#[derive(Clone, Debug, Default)]
+pub struct ProgramFiles {
+    pub(crate) working_folder: PathBuf,
+    guarded: Arc<[CodeFile]>,
+}
+
+impl ProgramFiles {
+    /// `key` is the config key of the program's command.
+    pub fn new(config: &RunConfig, snapshot: &ProgramSnapshot, key: &str) -> Self {
+        let own = snapshot.code.iter().filter(|file| file.key == key);
+        Self {
+            working_folder: config.working_folder.clone(),
+            guarded: own.cloned().collect(),
+        }
+    }
+
+    pub fn unguarded(config: &RunConfig) -> Self {
+        Self::new(config, &ProgramSnapshot::default(), "")
+    }
+
+    /// Names a file that differs from the snapshot.
+    pub(super) async fn first_edited(&self) -> Option<String> {
+        if self.guarded.is_empty() {
+            return None;
+        }
+        let files = self.guarded.clone();
+        let comparing = run_blocking(move || {
+            let edited = files.iter().find(|file| has_changed(file))?;
+            Some(edited.entry.clone())
+        });
+        comparing.await.ok()?
+    }
+}
+
 /// The file is hashed again only if its time has changed.
-fn has_changed(file: &mut HashedFile) -> bool {
+fn has_changed(file: &CodeFile) -> bool {
     // An editor may remove the file for a moment while it saves it.
     let Some(modified) = modified(&file.path) else {
         return false;
     };
-    if file.modified.replace(modified) == Some(modified) {
+    if file.modified == Some(modified) {
         return false;
     }
-    digest(&file.path).is_some_and(|digest| digest != file.digest)
+    read(&file.path).is_some_and(|content| hex(&sha256(&content)) != file.digest)
 }
 
-fn warning(file: &HashedFile) -> String {
+fn warning(file: &CodeFile) -> String {
     // Tina loads Python functions itself, but can't control what a command reads.
     let effect = if file.key.ends_with("command") {
-        "Processes that start from now on run the new code, and the others the old. To have one version"
+        "Its processes keep their code, and none is restarted. To use the new code"
     } else {
         "The run keeps the code that it has loaded. To use the new code"
     };
     format!(
         "the program file {} has changed. {effect}, run `tina control reload`",
-        entry_name(&file.key, &file.path)
+        file.entry
     )
 }
 
@@ -65,8 +104,6 @@ mod tests {
         fs::{self, File},
         time::SystemTime,
     };
-
-    use tina_config::RunConfig;
 
     use super::*;
 
@@ -88,7 +125,7 @@ mod tests {
             folder.path().display()
         );
         let config = RunConfig::parse(&text, "test", folder.path(), &[], |_, _| ()).unwrap();
-        let watch = ProgramWatch::new(&ProgramDigests::compute(&config));
+        let watch = ProgramWatch::new(&ProgramSnapshot::take(&config));
 
         write("a.py", "old", 2);
         write("log", "a line", 2);
@@ -102,7 +139,7 @@ mod tests {
             "{python}"
         );
         assert!(
-            external.contains("b.sh (reward.1.command) has changed. Processes"),
+            external.contains("b.sh (reward.1.command) has changed. Its processes"),
             "{external}"
         );
 

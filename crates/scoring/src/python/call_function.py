@@ -23,7 +23,7 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, TextIO
 
-from pinned_sources import pinned_imports, read_source
+from pinned_sources import pin_imports, read_source, shared_start
 from reward_signature import FINAL_ANSWER, VERL_ARGUMENTS, Signature
 from reward_source import Source
 
@@ -433,8 +433,9 @@ def main() -> None:
         print(json.dumps({"id": request["id"], **response}), file=responses, flush=True)
 
     path = Path(keys["path"]).resolve()
+    pin_imports(keys.get("kept_sources"))
     try:
-        with pinned_imports(keys.get("pinned_sources")):
+        with shared_start(keys.get("pinned_sources")):
             function = RewardFunction(load_module(path), path, keys)
     except FAILURES as error:
         print(file=responses, flush=True)

@@ -9,7 +9,6 @@ use std::{
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tina_base::token::TOKEN_VARIABLE;
 use tina_config::RunConfig;
 use tina_reward::{Python, RewardKind};
 use tokio::{
@@ -19,7 +18,7 @@ use tokio::{
 };
 
 use super::{LACKS_PROMPT, command, keys, turn_markers};
-use crate::scorer::start_timeout;
+use crate::{programs::process_in, scorer::start_timeout};
 
 const LIST_REWARDS: [&str; 2] = ["list_rewards", include_str!("list_rewards.py")];
 /// The default of a `python` reward's `interpreter`.
@@ -110,7 +109,7 @@ pub async fn find_functions(path: &str) -> Result<FileContents, ImportFailure> {
         "kwargs": {}, "with_prompt": false, "per": null, "turn_markers": turn_markers(),
     });
     let request = json!({"path": path, "defaults": defaults, "rewards": null});
-    let description = describe(INTERPRETER, &request, start_timeout(None)).await?;
+    let description = describe(Path::new(""), INTERPRETER, &request, start_timeout(None)).await?;
     Ok(description.contents)
 }
 
@@ -151,15 +150,16 @@ pub async fn check_functions(config: &RunConfig) -> Findings {
             python.path == first.path && python.interpreter == first.interpreter
         });
         waiting = others;
+        let folder = &config.working_folder;
         // `readiness::check_rewards` reports a missing file.
-        if !Path::new(&first.path).is_file() {
+        if !folder.join(&first.path).is_file() {
             continue;
         }
 
         let keys: Vec<Value> = rewards.iter().map(|(_, python)| keys(python)).collect();
         let request = json!({"path": first.path, "rewards": keys});
         let limit = start_timeout(first.start_timeout_s);
-        let checked = match describe(&first.interpreter, &request, limit).await {
+        let checked = match describe(folder, &first.interpreter, &request, limit).await {
             Ok(description) => description.checked,
             Err(failure) => {
                 findings.add(first_at, first, &failure);
@@ -179,12 +179,13 @@ pub async fn check_functions(config: &RunConfig) -> Findings {
 }
 
 async fn describe(
+    folder: &Path,
     interpreter: &str,
     request: &Value,
     limit: Duration,
 ) -> Result<Description, ImportFailure> {
     let words = command(interpreter, &[LIST_REWARDS], request);
-    let output = timeout(limit, run(interpreter, &words[1..])).await;
+    let output = timeout(limit, run(folder, interpreter, &words[1..])).await;
     let output = output.map_err(|_| ImportFailure::TimedOut(limit))?;
     let output = output.map_err(|error| ImportFailure::NoPython {
         interpreter: interpreter.to_owned(),
@@ -209,11 +210,10 @@ struct Output {
 
 /// Waits for one line rather than for the end of the output, which the file's own child processes
 /// may keep open. The process stays in this process group, so that Ctrl-C ends it too.
-async fn run(interpreter: &str, arguments: &[String]) -> io::Result<Output> {
+async fn run(folder: &Path, interpreter: &str, arguments: &[String]) -> io::Result<Output> {
     let mut log_file = tempfile::tempfile()?;
-    let mut child = Command::new(interpreter)
+    let mut child = Command::from(process_in(folder, interpreter))
         .args(arguments)
-        .env_remove(TOKEN_VARIABLE)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(log_file.try_clone()?)

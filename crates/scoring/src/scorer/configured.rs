@@ -10,7 +10,7 @@ use tina_reward::{Reward, RewardKind, RewardScore, RuleOutput, code::code_blocks
 
 use super::{CompletionToScore, input::ScoringInput, program::RewardProgram};
 use crate::{
-    ScoringError,
+    ProgramSnapshot, ScoringError,
     code::CodeScorer,
     judge::{JudgeClient, JudgeScore},
     programs::ProgramResponse,
@@ -33,7 +33,12 @@ pub(super) struct ConfiguredReward {
 impl ConfiguredReward {
     /// Starts the reward's program or judge client, if it has one. `index` is the reward's position
     /// in the config.
-    pub(super) fn start(config: &RunConfig, index: usize, logs: Option<&Path>) -> Self {
+    pub(super) fn start(
+        config: &RunConfig,
+        snapshot: &ProgramSnapshot,
+        index: usize,
+        logs: Option<&Path>,
+    ) -> Self {
         let reward = &config.reward[index];
         let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
         let external = match &reward.kind {
@@ -44,7 +49,7 @@ impl ConfiguredReward {
                 let client = JudgeClient::new(&reward.name, judge);
                 Some(ExternalScorer::Judge(Arc::new(client)))
             }
-            _ => RewardProgram::start(config, reward, log).map(ExternalScorer::Program),
+            _ => RewardProgram::start(config, snapshot, index, log).map(ExternalScorer::Program),
         };
         Self {
             name: reward.name.as_str().into(),
@@ -55,12 +60,18 @@ impl ConfiguredReward {
     }
 
     /// Starts the reward's program again, if it has one. A judge or a sandbox is shared.
-    pub(super) fn restart(&self, config: &RunConfig, index: usize, logs: &Path) -> Self {
+    pub(super) fn restart(
+        &self,
+        config: &RunConfig,
+        snapshot: &ProgramSnapshot,
+        index: usize,
+        logs: &Path,
+    ) -> Self {
         let external = match &self.external {
             Some(ExternalScorer::Judge(judge)) => ExternalScorer::Judge(judge.clone()),
             Some(ExternalScorer::Code(code)) => ExternalScorer::Code(code.clone()),
             Some(ExternalScorer::Program(_)) | None => {
-                return Self::start(config, index, Some(logs));
+                return Self::start(config, snapshot, index, Some(logs));
             }
         };
         Self {

@@ -1,6 +1,8 @@
 //! The processes that compute an `external` or a `python` reward.
 
 use std::{
+    fs::Permissions,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -8,12 +10,12 @@ use std::{
 use serde_json::json;
 use tempfile::TempDir;
 use tina_config::RunConfig;
-use tina_reward::{Python, RequestScope, Reward, RewardKind, RewardScore};
+use tina_reward::{Python, RequestScope, RewardKind, RewardScore};
 use tokio::sync::OnceCell;
 
 use crate::{
-    ScoringError,
-    programs::{ProgramPool, ProgramSpec},
+    ProgramSnapshot, ScoringError,
+    programs::{ProgramFiles, ProgramPool, ProgramSpec},
     python::{self, LACKS_PROMPT},
 };
 
@@ -27,13 +29,19 @@ pub(super) struct RewardProgram {
     configured_scope: Option<RequestScope>,
     /// For a `python` reward, this is empty until the function has been loaded.
     scope: OnceCell<RequestScope>,
-    /// The processes of a `python` reward keep the code that they share in this folder.
+    /// The processes of a `python` reward share the code that the run hasn't kept through this folder.
     _pinned_sources: Option<TempDir>,
 }
 
 impl RewardProgram {
-    /// Starts the program of a reward, if it has one. Its stderr goes to `log`.
-    pub(super) fn start(config: &RunConfig, reward: &Reward, log: Option<PathBuf>) -> Option<Self> {
+    /// Starts the program of the reward at `index`, if it has one. Its stderr goes to `log`.
+    pub(super) fn start(
+        config: &RunConfig,
+        snapshot: &ProgramSnapshot,
+        index: usize,
+        log: Option<PathBuf>,
+    ) -> Option<Self> {
+        let reward = &config.reward[index];
         let name = format!("reward {:?}", reward.name);
         let mut pinned_sources = None;
         let (spec, configured_scope, scope) = match &reward.kind {
@@ -41,6 +49,7 @@ impl RewardProgram {
                 let spec = ProgramSpec {
                     name,
                     command: program.command.clone(),
+                    files: ProgramFiles::new(config, snapshot, &format!("reward.{index}.command")),
                     wrapped: None,
                     announces_start: false,
                     slots: program.slots,
@@ -54,7 +63,7 @@ impl RewardProgram {
             RewardKind::Python(python) => {
                 pinned_sources = folder_for_sources(&name);
                 let folder = pinned_sources.as_ref().map(TempDir::path);
-                let spec = python_spec(config, python, name, log, folder);
+                let spec = python_spec(config, snapshot, python, name, log, folder);
                 (spec, python.per, OnceCell::new())
             }
             _ => return None,
@@ -110,7 +119,11 @@ pub(crate) fn start_timeout(seconds: Option<f64>) -> Duration {
 }
 
 fn folder_for_sources(program: &str) -> Option<TempDir> {
-    let folder = TempDir::with_prefix("tina-reward-");
+    // The code may contain keys.
+    let folder = tempfile::Builder::new()
+        .prefix("tina-reward-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir();
     if let Err(error) = &folder {
         tracing::warn!(
             "{program}: its code can't be copied to a temporary folder ({error}), so don't edit it during the run"
@@ -121,6 +134,7 @@ fn folder_for_sources(program: &str) -> Option<TempDir> {
 
 fn python_spec(
     config: &RunConfig,
+    snapshot: &ProgramSnapshot,
     python: &Python,
     name: String,
     log: Option<PathBuf>,
@@ -129,11 +143,13 @@ fn python_spec(
     let mut keys = python::keys(python);
     keys["question_field"] = json!(config.data.question_field);
     keys["steps"] = json!(config.run.steps);
+    keys["kept_sources"] = json!(snapshot.kept_in());
     keys["pinned_sources"] = json!(pinned_sources.and_then(Path::to_str));
 
     ProgramSpec {
         name,
         command: python::command(&python.interpreter, &[], &keys),
+        files: ProgramFiles::unguarded(config),
         wrapped: Some(format!(
             "the function {} of {}, called by {},",
             python.function, python.path, python.interpreter

@@ -9,7 +9,7 @@ use tina_model_files::Tokenizer;
 use tina_results::RewardValue;
 
 use super::{Controls, PromptedCompletion, Scorer, input::ScoringInput};
-use crate::ScoringError;
+use crate::{ProgramSnapshot, ScoringError};
 
 impl Scorer {
     /// Returns a scorer with new processes. It shares this one's judges and sandboxes, and their costs.
@@ -19,13 +19,14 @@ impl Scorer {
     pub async fn reload(
         &self,
         config: &RunConfig,
+        snapshot: &ProgramSnapshot,
         logs: &Path,
         tokenizer: Arc<Tokenizer>,
         controls: &Controls,
         example: Option<PromptedCompletion>,
     ) -> Result<Self, ScoringError> {
         let rules = self.rules.iter().enumerate();
-        let rules = rules.map(|(at, rule)| rule.restart(config, at, logs));
+        let rules = rules.map(|(at, rule)| rule.restart(config, snapshot, at, logs));
         let scorer = Self {
             rules: rules.collect(),
             ..self.clone()

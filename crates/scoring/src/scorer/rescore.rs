@@ -18,11 +18,12 @@ pub struct RecordedGroup {
     pub completions: Group,
     /// This is false if dynamic sampling replaced the group.
     pub is_in_batch: bool,
+    /// The rewards at these positions aren't computed, and keep the recorded value of their name.
+    pub kept: BTreeSet<usize>,
 }
 
 impl Scorer {
-    /// Returns the groups of a step with the rewards that training would give them now. The rewards at
-    /// the positions `kept` aren't computed, and keep the recorded value of their name.
+    /// Returns the groups of a step with the rewards that training would give them now.
     ///
     /// # Errors
     /// Fails if a reward program or LLM judge is unusable.
@@ -30,10 +31,9 @@ impl Scorer {
         &self,
         tokenizer: Arc<Tokenizer>,
         step: &[RecordedGroup],
-        kept: &BTreeSet<usize>,
     ) -> Result<Vec<Group>, ScoringError> {
         let mut scored = self
-            .rescore_each(tokenizer.clone(), step, kept)
+            .rescore_each(tokenizer.clone(), step)
             .await?
             .into_iter();
 
@@ -58,21 +58,21 @@ impl Scorer {
         &self,
         tokenizer: Arc<Tokenizer>,
         step: &[RecordedGroup],
-        kept: &BTreeSet<usize>,
     ) -> Result<Vec<Completion>, ScoringError> {
         let scorer = self.clone();
-        let (step, own_kept) = (step.to_vec(), kept.clone());
+        let own_step = step.to_vec();
         let mut pending =
-            threads::run_blocking(move || scorer.rescore_builtin(&tokenizer, &step, &own_kept))
-                .await?;
+            threads::run_blocking(move || scorer.rescore_builtin(&tokenizer, &own_step)).await?;
 
         for (at, rule) in self.rules.iter().enumerate() {
-            if kept.contains(&at) {
-                continue;
-            }
             let mut values = Vec::new();
-            for (completion, input) in &mut pending {
-                if let Some(input) = input {
+            let groups = step
+                .iter()
+                .flat_map(|group| std::iter::repeat_n(group, group.completions.len()));
+            for ((completion, input), group) in pending.iter_mut().zip(groups) {
+                if let Some(input) = input
+                    && !group.kept.contains(&at)
+                {
                     values.push((&mut completion.rewards[at], &*input));
                 }
             }
@@ -91,14 +91,13 @@ impl Scorer {
         &self,
         tokenizer: &Tokenizer,
         step: &[RecordedGroup],
-        kept: &BTreeSet<usize>,
     ) -> Vec<(Completion, Option<ScoringInput>)> {
         let mut pending = Vec::new();
         for group in step {
             for recorded in &group.completions {
                 let mut copy = Completion::clone(recorded);
                 let input = self.score_text(tokenizer, &mut copy, Some(&group.prompt));
-                for &at in kept {
+                for &at in &group.kept {
                     let mut values = recorded.rewards.iter();
                     if let Some(value) = values.find(|value| value.name == self.rules[at].name) {
                         copy.rewards[at] = value.clone();

@@ -1,0 +1,67 @@
+//! Keeps the adapter of `teacher.adapter` in the run's folder. `RUN@best` and `RUN@latest` move while
+//! their run trains, and the adapter that they named may be deleted.
+
+use std::{
+    fmt, fs,
+    path::{Path, PathBuf},
+};
+
+use tina_base::digest::{hex, sha256};
+use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
+
+use crate::{
+    atomic::replace_folder,
+    folder::{FolderError, TEACHER_ADAPTER},
+    links::LINKS,
+};
+
+/// The files of the adapter, as they were at one moment.
+pub struct TeacherAdapter {
+    config: Vec<u8>,
+    weights: Vec<u8>,
+    pub(crate) digest: String,
+}
+
+impl fmt::Debug for TeacherAdapter {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.digest.fmt(out)
+    }
+}
+
+impl TeacherAdapter {
+    /// Returns `None` if this machine lacks the files, which only the learner needs.
+    pub fn read(folder: &Path) -> Option<Self> {
+        let folder = folder.canonicalize().ok()?;
+        let weights = fs::read(folder.join(ADAPTER_WEIGHTS)).ok()?;
+        Some(Self {
+            config: fs::read(folder.join(ADAPTER_CONFIG)).ok()?,
+            digest: hex(&sha256(&weights)),
+            weights,
+        })
+    }
+
+    /// A copy that the run already has stays as it is, if it has these weights. This function blocks.
+    pub fn keep_in(&self, run_dir: &Path) -> Result<(), FolderError> {
+        let copy = run_dir.join(TEACHER_ADAPTER);
+        if Self::read(&copy).is_some_and(|kept| kept.digest == self.digest) {
+            return Ok(());
+        }
+        let files = [
+            (ADAPTER_CONFIG, &*self.config),
+            (ADAPTER_WEIGHTS, &*self.weights),
+        ];
+        replace_folder(&copy, &files).map_err(|error| FolderError::file(&copy, &error))
+    }
+}
+
+/// Returns the copy in `run_dir`, if a resume should use it in place of `given`. That is so if `given` is
+/// the link that the run has resolved, `begun_with`, or if the adapter has been deleted since.
+pub fn copy_for_resume(run_dir: &Path, begun_with: &Path, given: &Path) -> Option<PathBuf> {
+    // The project may have moved, so only `NAME/adapters/LINK` is compared.
+    let end = |path: &Path| PathBuf::from_iter(path.iter().rev().take(3));
+    let is_link = LINKS.iter().any(|link| given.ends_with(link));
+    let is_resolved = end(given) == end(begun_with) && (is_link || !given.exists());
+
+    let copy = run_dir.join(TEACHER_ADAPTER);
+    (is_resolved && copy.join(ADAPTER_WEIGHTS).is_file()).then_some(copy)
+}

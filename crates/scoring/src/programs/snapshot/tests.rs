@@ -1,0 +1,211 @@
+use super::*;
+
+const PYTHON: &str = "reward = [{kind = 'python', path = 'r.py', function = 'score'}]";
+
+/// A folder with a user's files, and a config whose programs run there.
+struct Project {
+    folder: tempfile::TempDir,
+    config: RunConfig,
+}
+
+impl Project {
+    fn new(keys: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let text =
+            format!("run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'a.jsonl'\n{keys}");
+        let mut config = RunConfig::from_toml(&text).unwrap();
+        config.working_folder = folder.path().to_owned();
+        Self { folder, config }
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let path = self.folder.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn identity(&self) -> ProgramIdentity {
+        ProgramSnapshot::take(&self.config).identity
+    }
+
+    fn changes_by(&self, name: &str, text: &str) -> Vec<String> {
+        let earlier = self.identity();
+        self.write(name, text);
+        let identity = self.identity();
+        let changed = identity.changed_since(&earlier);
+        changed.into_iter().map(str::to_owned).collect()
+    }
+}
+
+#[test]
+fn an_edit_to_a_module_is_a_change_however_it_is_imported() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    for (code, file) in [
+        ("import m", "m.py"),
+        ("def score():\n    import m", "m.py"),
+        ("import middle", "m.py"),
+        (
+            "try:\n    from m import *\nexcept ImportError:\n    pass",
+            "m.py",
+        ),
+        ("from pkg import a", "pkg/b.py"),
+        ("import pkg.a as a", "pkg/__init__.py"),
+        ("from space.deep import m", "space/deep/m.py"),
+        (
+            "import sys\nsys.path.append('lib')\nimport far",
+            "lib/far.py",
+        ),
+        (
+            "import sys\nfrom pathlib import Path\nHERE = Path(__file__).parent\n\
+             sys.path.insert(0, str(HERE / 'lib'))\nimport far",
+            "lib/far.py",
+        ),
+        ("import importlib\nm = importlib.import_module('m')", "m.py"),
+        (
+            "def score(kind):\n    import_module(f'pkg.{kind}')",
+            "pkg/b.py",
+        ),
+        ("def score(kind):\n    __import__(kind)", "m.py"),
+        (
+            "spec = spec_from_file_location('x', 'lib/far.py')",
+            "lib/far.py",
+        ),
+    ] {
+        let project = Project::new(PYTHON);
+        project.write("r.py", code);
+        project.write("middle.py", "def later():\n    import m, middle");
+        project.write("pkg/a.py", "from . import b");
+        for name in [
+            "m.py",
+            "pkg/__init__.py",
+            "pkg/b.py",
+            "space/deep/m.py",
+            "lib/far.py",
+        ] {
+            project.write(name, "");
+        }
+
+        let changes = project.changes_by(file, "EDITED = True");
+        let name = file.trim_start_matches("lib/");
+        let is_named = |change: &String| change.ends_with(&format!("{name} (reward.0.path)"));
+        assert!(
+            matches!(&changes[..], [one] if is_named(one)),
+            "{code}: {changes:?}"
+        );
+    }
+}
+
+#[test]
+fn the_modules_of_commands_and_of_the_advantage_function_count_too() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    for (keys, key) in [
+        (
+            "reward = [{kind = 'external', command = ['python3', '-u', 'r.py']}]",
+            "reward.0.command",
+        ),
+        (
+            "environment.command = ['uv', 'run', 'r.py']",
+            "environment.command",
+        ),
+        (
+            "environment.command = ['python3', '-m', 'r']",
+            "environment.command",
+        ),
+        (
+            "algorithm.advantage_path = 'r.py'",
+            "algorithm.advantage_path",
+        ),
+    ] {
+        let project = Project::new(keys);
+        project.write("r.py", "import m");
+        project.write("m.py", "");
+        assert_eq!(
+            project.changes_by("m.py", "A = 1"),
+            [format!("m.py ({key})")]
+        );
+    }
+}
+
+#[test]
+fn only_the_code_that_a_function_can_reach_is_part_of_its_reward() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    let code = "import re\nLIMIT = 1\nOTHER = 2\nTABLE = {}\nTABLE['a'] = 3\n\
+                def helper():\n    return LIMIT + 4\n\
+                def score():\n    return helper() + 5\n\
+                def brevity():\n    import m\n    return OTHER + 6\n\
+                @register\ndef plugin():\n    return 7\n";
+    let reflective = format!("{code}score = globals()[NAME]\n");
+    for (code, old, new, is_change) in [
+        (code, "LIMIT = 1", "LIMIT = 0", true),
+        (code, "= 3", "= 0", true),
+        (code, "+ 4", "+ 0", true),
+        (code, "+ 5", "+ 0", true),
+        (code, "return 7", "return 0", true),
+        (&reflective, "+ 6", "+ 0", true),
+        (code, "+ 6", "+ 0", false),
+        (code, "OTHER = 2", "OTHER = 0", false),
+        (code, "import re\n", "# A comment.\nimport json\n\n", false),
+    ] {
+        let project = Project::new(PYTHON);
+        project.write("r.py", code);
+        let changes = project.changes_by("r.py", &code.replace(old, new));
+        assert_eq!(changes.len(), usize::from(is_change), "{old}");
+    }
+}
+
+#[test]
+fn a_file_that_the_reward_never_imports_or_writes_itself_is_no_part_of_it() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    for code in [
+        "import json",
+        "def brevity():\n    import m",
+        "if TYPE_CHECKING:\n    import m",
+        "def score(text):\n    open('m.py', 'w').write(text)\n    import m",
+    ] {
+        let project = Project::new(PYTHON);
+        project.write("r.py", code);
+        project.write("m.py", "");
+        assert_eq!(project.changes_by("m.py", "A = 1"), [""; 0], "{code}");
+    }
+}
+
+#[test]
+fn a_module_that_appears_is_a_change_and_a_move_of_the_project_is_none() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    let [one, other] = [Project::new(PYTHON), Project::new(PYTHON)];
+    for project in [&one, &other] {
+        project.write("r.py", "try:\n    import m\nexcept ImportError:\n    pass");
+        assert_eq!(project.changes_by("m.py", ""), ["r.py (reward.0.path)"]);
+    }
+    assert_eq!(one.identity(), other.identity());
+}
+
+#[test]
+fn only_the_owner_can_read_the_kept_code() {
+    let project = Project::new(PYTHON);
+    project.write("r.py", "KEY = 'secret'");
+    let run_dir = tempfile::tempdir().unwrap();
+    let mut snapshot = ProgramSnapshot::take(&project.config);
+    project.write("r.py", "");
+    snapshot.keep_in(run_dir.path()).unwrap();
+
+    let original = project.folder.path().join("r.py").canonicalize().unwrap();
+    let copy = format!("{}{}", snapshot.kept_in().unwrap(), original.display());
+    assert_eq!(fs::read_to_string(&copy).unwrap(), "KEY = 'secret'");
+    for path in Path::new(&copy).ancestors() {
+        if path.starts_with(run_dir.path().join(REWARD_CODE)) {
+            let mode = fs::metadata(path).unwrap().permissions().mode();
+            assert_eq!(mode & 0o077, 0, "{}", path.display());
+        }
+    }
+}
