@@ -17,6 +17,8 @@ pub const RELEASE_5ABD0F2F: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "verbatim",
     legacy_encoding: LegacyEncoding::Windows1252,
+    padded_numbers: false,
+    all_csv_columns: false,
     ..ReaderOptions::DEFAULT
 };
 

@@ -56,6 +56,10 @@ pub struct ReaderOptions {
     /// Valid text is read as it is, except for `data.repairs`. Otherwise every repair applies, some
     /// floats become strings, and a table of one column is split at any separator in it.
     pub(super) verbatim: bool,
+    /// A JSON number is a number however it is spelled, as in `3.50`, unless a float would lose its value.
+    pub(super) padded_numbers: bool,
+    /// A CSV column with a repeated or empty name is read under a name of its own.
+    pub(super) all_csv_columns: bool,
 }
 
 /// How text is decoded that is neither UTF-8 nor UTF-16.
@@ -101,6 +105,8 @@ impl ReaderOptions {
         thought_markers: true,
         lists_in_templates: true,
         verbatim: true,
+        padded_numbers: true,
+        all_csv_columns: true,
     };
 
     /// Returns the repairs that apply if the config asks for these.

@@ -5,8 +5,11 @@ use tina_config::Repair;
 use tina_reward::task::{TaskName, join_tokens};
 
 use crate::{
-    RowFormat,
-    formats::{field_names::normalize_name, object::cell},
+    ReaderOptions, RowFormat,
+    formats::{
+        field_names::normalize_name,
+        object::{cell, typed_cell},
+    },
     looks::mostly,
     rows::{Row, field, question, text},
 };
@@ -81,6 +84,11 @@ fn is_beside_tags(row: &Row, name: &str) -> bool {
 
 /// Parses a text that holds a JSON or Python literal. Any other value is returned unchanged.
 pub fn parsed(value: Value) -> Value {
+    parsed_as(value, &ReaderOptions::DEFAULT)
+}
+
+/// Like [`parsed`], but with the given options.
+pub(crate) fn parsed_as(value: Value, options: &ReaderOptions) -> Value {
     let Some(text) = value.as_str() else {
         return value;
     };
@@ -92,5 +100,5 @@ pub fn parsed(value: Value) -> Value {
         .strip_suffix("```")
         .and_then(|text| text.strip_prefix("```"));
     let text = fenced.map_or(text, |text| text.trim_start_matches("json"));
-    cell(text).unwrap_or(value)
+    typed_cell(text, options).unwrap_or(value)
 }

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 use tina_config::Repair;
 use tina_reward::task::{RawTarget, TaskName};
 
-use super::cells::{parsed, tokens};
+use super::cells::{parsed_as, tokens};
 use crate::{
     ReaderOptions, RowFormat,
     formats::conversation::{last_answer, last_reply},
@@ -14,7 +14,7 @@ use crate::{
 /// Returns the value of a row's target, or the name of the field that the row lacks.
 pub(crate) fn value<'a>(row: &Row, format: &'a RowFormat) -> Result<Value, &'a str> {
     if !format.answer_fields.is_empty() {
-        return Ok(Value::Object(of_several_fields(row, &format.answer_fields)));
+        return Ok(Value::Object(of_several_fields(row, format)));
     }
     let value = match field(row, &format.answer_field) {
         Some(value) => value,
@@ -22,7 +22,10 @@ pub(crate) fn value<'a>(row: &Row, format: &'a RowFormat) -> Result<Value, &'a s
         None => return Err(&format.answer_field),
     };
     let reply = last_answer(&value, &ReaderOptions::DEFAULT);
-    let value = parsed(reply.map_or_else(|| value.into_owned(), Value::from));
+    let value = parsed_as(
+        reply.map_or_else(|| value.into_owned(), Value::from),
+        format.options,
+    );
     let name = |value: Value| {
         let number = value
             .as_u64()
@@ -60,13 +63,13 @@ pub(crate) fn may_lack_target(format: &RowFormat) -> bool {
 }
 
 /// Collects fields into an object. A row may lack any of them.
-fn of_several_fields(row: &Row, names: &[String]) -> Map<String, Value> {
+fn of_several_fields(row: &Row, format: &RowFormat) -> Map<String, Value> {
     let entry = |name: &String| {
-        let value = parsed(field(row, name)?.into_owned());
+        let value = parsed_as(field(row, name)?.into_owned(), format.options);
         let is_empty = value.is_null() || value.as_str().is_some_and(|text| text.trim().is_empty());
         (!is_empty).then(|| (name.clone(), value))
     };
-    names.iter().filter_map(entry).collect()
+    format.answer_fields.iter().filter_map(entry).collect()
 }
 
 /// Combines a target's value with the rest of what a task may need to read it.

@@ -27,7 +27,7 @@ use tina_model_files::ChatMessage;
 use super::traces::reasoning_of;
 use crate::{
     DataError, ReaderOptions,
-    formats::object::cell,
+    formats::object::{cell, typed_cell},
     rows::{Row, field, text},
 };
 
@@ -203,7 +203,7 @@ impl ToolReader {
         };
         let (question, conversation) =
             find(question, &QUESTIONS).ok_or(ToolError::NoConversation)?;
-        let mut dialogue = Dialogue::read(&conversation)?;
+        let mut dialogue = Dialogue::read(&conversation, self.options)?;
         if let Some(system) = system_message(row) {
             dialogue.add_system(&system);
         }
@@ -321,6 +321,12 @@ pub(super) fn is_dialogue(value: &Value) -> bool {
 /// Parses a string that contains a serialized list or object. Other values are returned unchanged.
 fn parse_if_string(value: &Value) -> Value {
     let inner = value.as_str().and_then(cell);
+    inner.unwrap_or_else(|| value.clone())
+}
+
+/// Like [`parse_if_string`], for calls, whose arguments must keep their types.
+fn parse_calls_if_string(value: &Value, options: &ReaderOptions) -> Value {
+    let inner = value.as_str().and_then(|text| typed_cell(text, options));
     inner.unwrap_or_else(|| value.clone())
 }
 

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     DataError,
-    rows::{RawRow, Row, Rows},
+    rows::{RawRow, Row, Rows, place_name},
 };
 
 /// Candidate column separators, in order of preference. Excel writes semicolons in locales with a
@@ -160,9 +160,13 @@ fn row(
         });
     }
     let mut row = Row::with_capacity(header.len());
-    for (name, cell) in header.iter().zip(record) {
+    for (place, (name, cell)) in header.iter().zip(record).enumerate() {
         if !name.is_empty() && !row.contains_key(name) {
             row.insert(name.to_owned(), checked(cell)?.into());
+        } else if how.options.all_csv_columns && !cell.trim_ascii().is_empty() {
+            // The column was empty in the rows from which the layout was detected.
+            row.entry(place_name(place))
+                .or_insert(checked(cell)?.into());
         }
     }
     check_spaces(row.values().filter_map(Value::as_str), number, how);
@@ -205,8 +209,30 @@ mod tests {
         // pandas leaves the name of the index empty.
         assert_eq!(
             cells(",text,label\n0,Hello,question\n")[0],
-            ["text", "label"]
+            ["Unnamed: 0", "text", "label"]
         );
+    }
+
+    #[test]
+    fn no_column_is_lost_to_its_name() {
+        for (header, names) in [
+            ("text,text,label", "text text_2 label"),
+            ("text,,label", "text column_2 label"),
+            (",text,label", "column_1 text label"),
+            ("text,label,", "text label column_3"),
+            ("text,text,text_2", "text text_3 text_2"),
+            ("text, text, label", "text text_2 label"),
+        ] {
+            let table = format!("{header}\nClaim 1,Proof 1,a\nClaim 2,Proof 2,b\n");
+            let cells = cells(&table);
+            assert_eq!(cells[0].join(" "), names);
+            assert_eq!(cells[1], ["Claim 1", "Proof 1", "a"]);
+        }
+
+        let late = format!("text,label,\n{}b,c,late\n", "a,b,\n".repeat(200));
+        assert_eq!(cells(&late)[201], ["b", "c", "late"]);
+        let stored = read_as("text,text,label\na,b,c\n", &crate::legacy::RELEASE_5ABD0F2F);
+        assert_eq!(stored, [(2, Ok(r#"{"text":"a","label":"c"}"#.to_owned()))]);
     }
 
     /// Reads a simple table and asserts that the current and the older reader agree.

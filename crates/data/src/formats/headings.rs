@@ -1,6 +1,8 @@
-//! Finds the column names of a table whose first row has headings for groups of columns.
+//! Finds the column names of a table whose first row has headings for groups of columns, and makes
+//! names unique.
 
 use super::field_names::is_known;
+use crate::rows::place_name;
 
 /// Returns the names in the second row, if the first is a title in several cells or has headings of
 /// column groups. Such a row has gaps, and the row below it has more of the usual column names.
@@ -34,4 +36,24 @@ pub(crate) fn warning(header: usize, skipped: usize) -> String {
         "row {header} is read as the header, and row {skipped} isn't read as data; if that is wrong, \
          put the column names in the first row"
     )
+}
+
+/// Names unnamed columns by position, and numbers repeated names, so that no column is lost.
+pub(crate) fn unique_names(names: Vec<String>) -> Vec<String> {
+    let mut unique: Vec<String> = Vec::new();
+    for (place, name) in names.iter().enumerate() {
+        let base = if name.is_empty() {
+            place_name(place)
+        } else {
+            name.clone()
+        };
+        let mut candidate = base.clone();
+        let mut count = 1;
+        while unique.contains(&candidate) || candidate != *name && names.contains(&candidate) {
+            count += 1;
+            candidate = format!("{base}_{count}");
+        }
+        unique.push(candidate);
+    }
+    unique
 }

@@ -10,7 +10,7 @@ use super::{
     backslashes::{escape_backslashes, looks_like_latex},
     conversation::last_answer,
     error::MalformedRow,
-    object::{cell, exact, object_of_line_as},
+    object::{cell, json_value, object_of_line_as},
     reading::FileReading,
     text::{Text, checked, is_blank},
 };
@@ -73,7 +73,7 @@ impl RawRow {
 }
 
 fn parse_as_written(text: &[u8], options: &ReaderOptions) -> Result<Row, MalformedRow> {
-    list_of_line(text).map_or_else(|| object_of_line_as(text, options), Ok)
+    list_of_line(text, options).map_or_else(|| object_of_line_as(text, options), Ok)
 }
 
 /// Converts rows that are already parsed to [`RawRow`]s, numbered from 1.
@@ -103,13 +103,18 @@ pub(crate) fn place_name(place: usize) -> String {
 }
 
 /// Parses a line that contains a list instead of an object, such as `["1 + 1?", 2]`.
-fn list_of_line(line: &[u8]) -> Option<Row> {
+fn list_of_line(line: &[u8], options: &ReaderOptions) -> Option<Row> {
     let text = checked(line.trim_ascii()).ok()?;
     let text = text.strip_suffix(',').unwrap_or(text);
-    let items = text
-        .starts_with('[')
-        .then(|| serde_json::from_str(&exact(text)).ok())?;
-    let items: Vec<Value> = items.filter(|items: &Vec<Value>| are_cells(items))?;
+    if !text.starts_with('[') {
+        return None;
+    }
+    let Ok(Value::Array(items)) = json_value(text, options) else {
+        return None;
+    };
+    if !are_cells(&items) {
+        return None;
+    }
     let cells = items.into_iter().enumerate();
     Some(
         cells

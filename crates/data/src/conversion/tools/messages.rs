@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use tina_model_files::{ChatMessage, ChatRole, ChatToolCall};
 use tina_reply::calls::ParsedToolCall;
 
-use super::{ToolError, ToolList, parse_if_string, parts, schema};
+use super::{ToolError, ToolList, parse_calls_if_string, parse_if_string, parts, schema};
 use crate::{ReaderOptions, formats::reasoning::read_reasoning};
 
 /// The JSON keys that may hold a chat message's role. The next constant lists the keys for its
@@ -55,8 +55,8 @@ pub(super) enum TargetResponse {
 
 impl Dialogue {
     /// Parses a list of messages, a string that contains such a list, or a plain question.
-    pub(super) fn read(value: &Value) -> Result<Self, ToolError> {
-        let opened = parse_if_string(value);
+    pub(super) fn read(value: &Value, options: &ReaderOptions) -> Result<Self, ToolError> {
+        let opened = parse_calls_if_string(value, options);
         let turns = match &opened {
             // BFCL has one list of messages per user turn.
             Value::Array(lists) if lists.iter().all(Value::is_array) && !lists.is_empty() => {
@@ -200,8 +200,8 @@ fn reply(
     options: &ReaderOptions,
 ) -> Result<ChatMessage, ToolError> {
     let list = match role {
-        "call" => parse_if_string(&content.into()),
-        _ => parse_if_string(&turn["tool_calls"]),
+        "call" => parse_calls_if_string(&content.into(), options),
+        _ => parse_calls_if_string(&turn["tool_calls"], options),
     };
     let old = Some(&turn["function_call"]).filter(|call| call.is_object());
     let list = match (list, old) {
@@ -340,7 +340,7 @@ impl TargetResponse {
         tools: &ToolList,
         options: &ReaderOptions,
     ) -> Result<Option<Self>, ToolError> {
-        let opened = parse_if_string(value);
+        let opened = parse_calls_if_string(value, options);
         let items = match &opened {
             Value::Array(items) => items.clone(),
             Value::Object(_) => vec![opened.clone()],

@@ -14,7 +14,7 @@ use crate::{
     ReaderOptions, Repairs,
     formats::{
         field_names::{is_known, is_question},
-        headings::names_below_headings,
+        headings::{names_below_headings, unique_names},
         reading::FileReading,
     },
     looks::{is_address, is_date, mostly, recur},
@@ -37,7 +37,10 @@ const MAX_NAME_WORDS: usize = 5;
 /// The layout of a table, detected from the start of the file.
 pub(super) struct TableLayout {
     pub(super) dialect: Dialect,
+    /// The header as it is written.
     pub(super) names: StringRecord,
+    /// The field of each column. A column with an empty one is left out.
+    fields: StringRecord,
     /// Index of the table's first row, after any title.
     pub(super) first: usize,
     /// Index of the first row below the header.
@@ -124,6 +127,7 @@ impl TableLayout {
         }
         Self {
             dialect: split.dialect,
+            fields: field_names(&names, &rest, options),
             names,
             first,
             first_data: first + usize::from(has_headings) + usize::from(!lacks_header),
@@ -137,15 +141,41 @@ impl TableLayout {
         }
     }
 
-    /// Returns the names of a row's cells.
+    /// Returns the fields of a row's cells.
     pub(super) fn names_for(&self, record: &ByteRecord) -> Cow<'_, StringRecord> {
-        if !self.is_ragged || record.len() <= self.names.len() {
-            return Cow::Borrowed(&self.names);
+        let mut names = Cow::Borrowed(&self.fields);
+        if self.is_ragged && record.len() > names.len() {
+            let further = (names.len()..record.len()).map(place_name);
+            names.to_mut().extend(further);
         }
-        let mut names = self.names.clone();
-        names.extend((self.names.len()..record.len()).map(place_name));
-        Cow::Owned(names)
+        names
     }
+}
+
+/// Returns a field for each column, except for the unnamed and empty ones that spreadsheets add.
+fn field_names(
+    header: &StringRecord,
+    rows: &[StringRecord],
+    options: &ReaderOptions,
+) -> StringRecord {
+    if !options.all_csv_columns {
+        return header.clone();
+    }
+    let mut names = Vec::from_iter(header.iter().map(str::to_owned));
+    let is_number = |row: &StringRecord| row.get(0).is_some_and(|cell| cell.parse::<u64>().is_ok());
+    // pandas writes its index without a name. Under this one, `tina init` takes it for metadata.
+    if header.get(0) == Some("") && mostly(rows, is_number) {
+        "Unnamed: 0".clone_into(&mut names[0]);
+    }
+
+    let mut fields = unique_names(names);
+    for (place, name) in header.iter().enumerate() {
+        let is_blank = |row: &StringRecord| row.get(place).is_none_or(str::is_empty);
+        if name.is_empty() && rows.iter().all(is_blank) {
+            fields[place].clear();
+        }
+    }
+    StringRecord::from(fields)
 }
 
 impl CandidateSplit {

@@ -8,11 +8,11 @@ use crate::{
     formats::{
         csv,
         field_names::is_question,
-        headings::{self, names_below_headings},
+        headings::{self, names_below_headings, unique_names},
         reading::FileReading,
         text::utf8,
     },
-    rows::{Row, place_name},
+    rows::Row,
 };
 
 /// Number of leading rows that are searched for the header.
@@ -63,7 +63,7 @@ impl Header {
             }
         }
         Ok(Self {
-            names: unique(names),
+            names: unique_names(names),
             first,
             first_data,
             explanations,
@@ -107,24 +107,4 @@ fn first_csv_row(rows: &[SheetRow]) -> Result<Option<(usize, Row)>, DataError> {
     };
     let (number, row) = first?.parse();
     Ok(Some((number - 1, row.unwrap_or_default())))
-}
-
-/// Names unnamed columns by position, and numbers repeated names, so that no column is lost.
-fn unique(names: Vec<String>) -> Vec<String> {
-    let mut unique: Vec<String> = Vec::new();
-    for (place, name) in names.iter().enumerate() {
-        let base = if name.is_empty() {
-            place_name(place)
-        } else {
-            name.clone()
-        };
-        let mut candidate = base.clone();
-        let mut count = 1;
-        while unique.contains(&candidate) || candidate != *name && names.contains(&candidate) {
-            count += 1;
-            candidate = format!("{base}_{count}");
-        }
-        unique.push(candidate);
-    }
-    unique
 }
