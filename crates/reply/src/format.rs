@@ -77,8 +77,11 @@ static CHANNELS: LazyLock<[ReplyFormat; 2]> = LazyLock::new(|| {
 impl ReplyFormat {
     /// Returns the format of a completion whose chat template isn't at hand, as in `tina verify`.
     pub fn of_completion(text: &str) -> &'static Self {
+        let text = text.trim_start();
         let mut formats = CHANNELS.iter();
-        let found = formats.find(|format| text.trim_start().starts_with(&format.reasoning.open));
+        let found = formats.find(|format| {
+            text.starts_with(&format.reasoning.open) || format.after_channel(text).is_some()
+        });
         found.unwrap_or(&UNKNOWN)
     }
 
@@ -149,8 +152,65 @@ impl ReplyFormat {
         is_inside && !self.end_tokens.iter().any(|end| end == token)
     }
 
-    /// Removes the delimiters from an answer. It may have been truncated inside either of them.
+    /// Returns the text before and after the name of a message's channel, in a format whose reasoning
+    /// and answer differ only by that name.
+    fn channel_markers(&self) -> Option<(&str, &str)> {
+        if !self.closes_any_message() {
+            return None;
+        }
+        let (answer, reasoning) = (self.answer.open.trim(), self.reasoning.open.trim());
+        let before = &answer[..atoms::common_prefix(answer, reasoning)];
+        let after = &answer[atoms::common_suffix(answer, reasoning)..];
+        (atoms::is_marker(before) && atoms::is_marker(after)).then_some((before, after))
+    }
+
+    /// Returns the text after a header that names any channel. That of a tool call has a recipient too.
+    fn after_channel<'a>(&self, message: &'a str) -> Option<&'a str> {
+        let (before, after) = self.channel_markers()?;
+        let name = message.trim_start().strip_prefix(before)?;
+        name.trim_start_matches(char::is_alphanumeric)
+            .strip_prefix(after)
+    }
+
+    /// Returns the text of a message that is neither the answer nor a tool call, such as gpt-oss's commentary.
+    pub(crate) fn aside<'a>(&self, message: &'a str) -> Option<&'a str> {
+        let text = self.after_channel(message)?;
+        let is_answer = message.trim_start().starts_with(self.answer.open.trim());
+        (!is_answer).then_some(text)
+    }
+
+    /// Returns whether more text could make this the header of an [aside](Self::aside).
+    pub(crate) fn may_begin_aside(&self, text: &str) -> bool {
+        let Some((before, after)) = self.channel_markers() else {
+            return false;
+        };
+        let name = text.strip_prefix(before);
+        name.is_some_and(|name| after.starts_with(name.trim_start_matches(char::is_alphanumeric)))
+    }
+
+    /// Returns the last message on the answer's channel, or else whatever follows the asides.
+    fn answer_message<'a>(&self, text: &'a str) -> &'a str {
+        if self.channel_markers().is_none() {
+            return text;
+        }
+        let (open, separator) = (self.answer.open.trim(), self.reasoning.close.trim());
+        let mut messages = text.rsplit(separator);
+        if let Some(answer) = messages.find(|message| message.trim_start().starts_with(open)) {
+            return answer;
+        }
+
+        let mut rest = text;
+        while self.aside(rest).is_some() {
+            let next = rest.split_once(separator);
+            rest = next.map_or(&rest[rest.len()..], |(_, next)| next);
+        }
+        rest
+    }
+
+    /// Removes the delimiters from an answer, and any other messages around it. It may have been
+    /// truncated inside either delimiter.
     pub fn unwrap_answer<'a>(&self, text: &'a str) -> &'a str {
+        let text = self.answer_message(text);
         let (open, close) = (self.answer.open.trim(), self.answer.close.trim());
         let mut answer = text;
         if !open.is_empty() {
@@ -163,5 +223,64 @@ impl ReplyFormat {
             answer = &answer[..atoms::before_last(answer, close)];
         }
         answer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{ParsedReply, ReasoningStream, ReplyFormat, ReplyPiece, ReplyStart};
+
+    /// Writes messages such as `final:60` as gpt-oss does.
+    fn harmony(messages: &str) -> String {
+        let message = |text: &str| format!("<|channel|>{}", text.replace(':', "<|message|>"));
+        Vec::from_iter(messages.split(',').map(message)).join("<|end|><|start|>assistant")
+    }
+
+    #[test]
+    fn only_the_final_message_is_the_answer() {
+        for (messages, answer) in [
+            ("analysis:1,commentary:66,final:60", "60"),
+            (
+                "analysis:1,commentary:66,commentary:67,final:60<|return|>",
+                "60",
+            ),
+            ("commentary:66,final:60", "60"),
+            ("commentary:66,analysis:1,final:60", "60"),
+            ("analysis:1,final:60,commentary:66", "60"),
+            ("analysis:1,final:66,final:60", "60"),
+            ("analysis:1,notes:66,final:60", "60"),
+            ("final:60", "60"),
+            ("analysis:1,commentary:66", ""),
+            ("analysis:1,commentary:66,fin", ""),
+            ("commentary:66", ""),
+        ] {
+            let text = harmony(messages);
+            let found = ParsedReply::without_template(&text, "").answer();
+            assert_eq!(found.unwrap_or_default(), answer, "{messages}");
+        }
+    }
+
+    #[test]
+    fn a_stream_takes_commentary_for_reasoning() {
+        let text = harmony("analysis:one,commentary:two,final:60");
+        for size in [1, 7, text.len()] {
+            let format = ReplyFormat::of_completion(&text);
+            let mut stream = ReasoningStream::new(ReplyStart::Undecided, format);
+            let mut pieces = Vec::new();
+            for chunk in text.as_bytes().chunks(size) {
+                pieces.extend(stream.push(str::from_utf8(chunk).unwrap()));
+            }
+            pieces.extend(stream.finish());
+
+            let (mut reasoning, mut answer) = (String::new(), String::new());
+            for piece in pieces {
+                match piece {
+                    ReplyPiece::Reasoning(text) => reasoning += &text,
+                    ReplyPiece::Answer(text) => answer += &text,
+                    ReplyPiece::Closing(_) => {}
+                }
+            }
+            assert_eq!([reasoning, answer], ["onetwo", "60"], "{size}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Splits a completion into its think block and the rest while it is being generated.
 //!
-//! Text that was streamed can't be taken back, so only a block at the start is recognized.
+//! Text that was streamed can't be taken back, so only a block at the start is recognized. Further
+//! messages before the answer, such as gpt-oss's commentary, count as reasoning.
 
 use crate::{ReplyFormat, ReplyStart, ThinkTags, calls::before, format::atoms};
 
@@ -39,6 +40,7 @@ pub struct ReasoningStream {
     closing_tags: Vec<String>,
     answer_open: String,
     answer_close: String,
+    format: ReplyFormat,
 }
 
 impl Default for ReasoningStream {
@@ -74,6 +76,7 @@ impl ReasoningStream {
             closing_tags,
             answer_open: format.answer().open.trim().to_owned(),
             answer_close: format.answer().close.trim().to_owned(),
+            format: format.clone(),
         }
     }
 
@@ -91,15 +94,13 @@ impl ReasoningStream {
         if self.stage == Stage::Start {
             self.read_opening_tag();
         }
-        if self.stage == Stage::Reasoning {
-            self.read_reasoning(&mut pieces);
-        }
-        if self.stage == Stage::Closing {
-            let space = self.held.len() - self.held.trim_start().len();
-            pieces.push(ReplyPiece::Closing(self.take(space)));
-            if !self.held.is_empty() {
-                self.stage = Stage::AnswerStart;
-            }
+        self.read_up_to_answer(&mut pieces);
+        while self.stage == Stage::AnswerStart
+            && let Some(aside) = self.format.aside(&self.held)
+        {
+            self.held = aside.to_owned();
+            self.stage = Stage::Reasoning;
+            self.read_up_to_answer(&mut pieces);
         }
         if self.stage == Stage::AnswerStart {
             self.skip_answer_open();
@@ -149,6 +150,19 @@ impl ReasoningStream {
         }
     }
 
+    fn read_up_to_answer(&mut self, pieces: &mut Vec<ReplyPiece>) {
+        if self.stage == Stage::Reasoning {
+            self.read_reasoning(pieces);
+        }
+        if self.stage == Stage::Closing {
+            let space = self.held.len() - self.held.trim_start().len();
+            pieces.push(ReplyPiece::Closing(self.take(space)));
+            if !self.held.is_empty() {
+                self.stage = Stage::AnswerStart;
+            }
+        }
+    }
+
     fn read_reasoning(&mut self, pieces: &mut Vec<ReplyPiece>) {
         let ends = self.closing_tags.iter().map(|tag| before(&self.held, tag));
         let end = ends.fold(self.held.len(), usize::min);
@@ -171,7 +185,7 @@ impl ReasoningStream {
                 self.held = answer.trim_start().to_owned();
                 self.stage = Stage::Answer;
             }
-        } else if !self.answer_open.starts_with(text) {
+        } else if !self.answer_open.starts_with(text) && !self.format.may_begin_aside(text) {
             self.stage = Stage::Answer;
         }
     }
