@@ -4,9 +4,11 @@
 //!   [`allowed_roles`] lists which of them may call each method.
 //! - [`TokenCheck`] verifies the shared secret and the role tokens derived from it.
 //! - [`certificate_roles`] reads the roles from a client certificate.
+//! - `local_user` keeps other users of the machine out of a port that needs no credentials.
 //! - [`AuthGate`] wraps a service with all of these checks.
 
 mod gate;
+mod local_user;
 mod role;
 mod token;
 

@@ -1,6 +1,6 @@
 //! Opens and serves a listening port, and enforces its security requirements.
 //!
-//! [`Listener::bind`] is the only way to open a port. On loopback, every local process may connect.
+//! [`Listener::bind`] is the only way to open a port. On loopback, the user's own processes may connect.
 //! On any other address, callers need a token or a certificate, and TLS is required unless the user
 //! trusts the network.
 

@@ -27,7 +27,7 @@ use tonic::{
 };
 use webpki::EndEntityCert;
 
-use super::{Roles, TokenCheck, allowed_roles};
+use super::{Roles, TokenCheck, allowed_roles, local_user};
 use crate::{refusals::RefusalLog, run_id};
 
 /// The credentials that callers must present. If both a certificate and a token are required, a
@@ -88,6 +88,9 @@ impl AuthPolicy {
 
     /// Calls [`AuthPolicy::authorize`] with the token and the certificates of a request.
     pub fn authorize_request<B>(&self, request: &Request<B>) -> Result<(), Status> {
+        if self.is_local_plaintext || !self.requires_credentials() {
+            check_local_user(request)?;
+        }
         let authorization = request.headers().get(AUTHORIZATION);
         let chain = request
             .extensions()
@@ -169,11 +172,29 @@ fn authorize_local_plaintext(path: &str) -> Result<(), Status> {
     ))
 }
 
-fn peer_of<B>(request: &Request<B>) -> Option<SocketAddr> {
+/// Prometheus runs as a user of its own, and the metrics have no prompts or completions.
+fn check_local_user<B>(request: &Request<B>) -> Result<(), Status> {
+    let ends = connection_of(request).and_then(|info| info.remote_addr.zip(info.local_addr));
+    if let Some((client, server)) = ends
+        && request.uri().path() != "/metrics"
+        && local_user::is_stranger(local_user::current(), client, server)
+    {
+        return Err(Status::permission_denied(
+            "without a token, this port serves only the user who opened it; that user can set \
+             TINA_TOKEN, and give you a token (docs/security.md)",
+        ));
+    }
+    Ok(())
+}
+
+fn connection_of<B>(request: &Request<B>) -> Option<&TcpConnectInfo> {
     let extensions = request.extensions();
     let with_tls = extensions.get::<TlsConnectInfo<TcpConnectInfo>>();
-    let info = with_tls.map(TlsConnectInfo::get_ref).or(extensions.get());
-    info?.remote_addr()
+    with_tls.map(TlsConnectInfo::get_ref).or(extensions.get())
+}
+
+fn peer_of<B>(request: &Request<B>) -> Option<SocketAddr> {
+    connection_of(request)?.remote_addr()
 }
 
 /// Returns the host and port that the caller addressed the request to.
