@@ -37,7 +37,7 @@ use crate::{
     scheduler::{BatchScheduler, SchedulingMode, SlotLimit},
     seed::Uniforms,
     sequence::Sequence,
-    speculation::{DEFAULT_DRAFT_TOKENS, Drafter, Roofline},
+    speculation::{DEFAULT_DRAFT_TOKENS, DraftScope, Drafter, Roofline},
     stop::TokenText,
 };
 
@@ -76,6 +76,7 @@ pub struct EngineOptions {
     pub low_latency: bool,
     /// The most tokens that a sequence drafts in one pass. 0 turns speculative decoding off.
     pub draft_tokens: usize,
+    pub draft_scope: DraftScope,
     /// What further rows are taken to cost. With `None` the engine measures it.
     pub roofline: Option<Roofline>,
 }
@@ -97,6 +98,7 @@ impl EngineOptions {
             swap: AdapterSwap::Drain,
             low_latency: false,
             draft_tokens: DEFAULT_DRAFT_TOKENS,
+            draft_scope: DraftScope::All,
             roofline: None,
         }
     }

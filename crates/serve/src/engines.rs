@@ -211,6 +211,8 @@ fn load(
         kv_bytes: decoder.available_bytes().map(|bytes| bytes / 2),
         low_latency,
         draft_tokens: served.draft_tokens,
+        // Otherwise the speed of a response would reveal the text of other clients' responses.
+        draft_scope: tina_sampler::speculation::DraftScope::Prompt,
         grammars: Some(grammars),
         ..EngineOptions::new(tokenizer)
     };

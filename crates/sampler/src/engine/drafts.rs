@@ -33,7 +33,9 @@ pub(super) fn new_drafter(
     };
     let roofline = options.roofline.clone();
     let roofline = roofline.unwrap_or_else(|| Roofline::measured(ridge));
-    Some(Drafter::new(options.draft_tokens, roofline))
+    let mut drafter = Drafter::new(options.draft_tokens, roofline);
+    drafter.scope = options.draft_scope;
+    Some(drafter)
 }
 
 impl Engine {

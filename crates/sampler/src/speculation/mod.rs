@@ -14,7 +14,10 @@ mod ngrams;
 mod roofline;
 
 use self::ngrams::NgramTable;
-pub use self::{ngrams::DraftContext, roofline::Roofline};
+pub use self::{
+    ngrams::{DraftContext, DraftScope},
+    roofline::Roofline,
+};
 
 /// The default for the most tokens that a sequence drafts in one pass.
 pub const DEFAULT_DRAFT_TOKENS: usize = 8;
@@ -43,6 +46,8 @@ pub struct SampledTokens<'a> {
 pub struct Drafter {
     table: NgramTable,
     max_tokens: usize,
+    /// The completions from which a sequence may draft.
+    pub scope: DraftScope,
     pub roofline: Roofline,
 }
 
@@ -59,6 +64,7 @@ impl Drafter {
         Self {
             table: NgramTable::new(),
             max_tokens,
+            scope: DraftScope::All,
             roofline,
         }
     }
@@ -75,7 +81,7 @@ impl Drafter {
             self.table.score(&context, token);
         }
         for (context, token) in pass.iter().flat_map(SampledTokens::positions) {
-            self.table.learn(&context, token);
+            self.table.learn(&context, token, self.scope);
         }
     }
 

@@ -9,8 +9,9 @@ use tina_model::kernels::{memory, scatter::mix};
 const ENTRIES: usize = 1 << 20;
 const LONGEST_NGRAM: usize = 12;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
+/// Which completions an n-gram is looked up among.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DraftScope {
     /// The n-gram is looked up among one prompt and its completions.
     Prompt,
     /// The n-gram is looked up among all completions.
@@ -18,18 +19,18 @@ enum Scope {
 }
 
 /// The scope and length of each n-gram that is looked up.
-const NGRAMS: [(Scope, usize); 11] = [
-    (Scope::Prompt, 1),
-    (Scope::Prompt, 2),
-    (Scope::Prompt, 3),
-    (Scope::Prompt, 5),
-    (Scope::Prompt, LONGEST_NGRAM),
-    (Scope::All, 1),
-    (Scope::All, 2),
-    (Scope::All, 3),
-    (Scope::All, 4),
-    (Scope::All, 6),
-    (Scope::All, LONGEST_NGRAM),
+const NGRAMS: [(DraftScope, usize); 11] = [
+    (DraftScope::Prompt, 1),
+    (DraftScope::Prompt, 2),
+    (DraftScope::Prompt, 3),
+    (DraftScope::Prompt, 5),
+    (DraftScope::Prompt, LONGEST_NGRAM),
+    (DraftScope::All, 1),
+    (DraftScope::All, 2),
+    (DraftScope::All, 3),
+    (DraftScope::All, 4),
+    (DraftScope::All, 6),
+    (DraftScope::All, LONGEST_NGRAM),
 ];
 
 /// The number of an entry's latest predictions whose outcome it remembers.
@@ -83,8 +84,8 @@ impl DraftContext {
             by_length[index + 1] = extend_hash(by_length[index], token);
         }
         NGRAMS.map(|(scope, length)| match scope {
-            Scope::Prompt => mix(by_length[length] ^ self.prompt_hash),
-            Scope::All => by_length[length],
+            DraftScope::Prompt => mix(by_length[length] ^ self.prompt_hash),
+            DraftScope::All => by_length[length],
         })
     }
 }
@@ -222,9 +223,12 @@ impl NgramTable {
         }
     }
 
-    /// Stores the token that the model has sampled after `context`.
-    pub(super) fn learn(&mut self, context: &DraftContext, token: u32) {
-        for key in context.keys() {
+    /// Stores the token that the model has sampled after `context`, for lookups up to the `widest` scope.
+    pub(super) fn learn(&mut self, context: &DraftContext, token: u32, widest: DraftScope) {
+        for (key, (scope, _)) in context.keys().into_iter().zip(NGRAMS) {
+            if scope == DraftScope::All && widest == DraftScope::Prompt {
+                continue;
+            }
             match self.find(key) {
                 Some(_) => self.entries[place(key)].update(token),
                 None => self.insert(key, token, 1),
@@ -240,7 +244,7 @@ impl NgramTable {
         }
         for &token in prompt {
             for (key, (scope, _)) in context.keys().into_iter().zip(NGRAMS) {
-                if scope == Scope::Prompt {
+                if scope == DraftScope::Prompt {
                     self.insert(key, token, 0);
                 }
             }

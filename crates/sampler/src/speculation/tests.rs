@@ -29,6 +29,21 @@ fn a_repeated_completion_is_drafted_up_to_the_limits() {
 }
 
 #[test]
+fn in_the_scope_of_a_prompt_nothing_is_drafted_from_other_prompts() {
+    let mut other = DraftContext::new(&[800]);
+    other.push(1);
+    for (scope, expected) in [(DraftScope::All, &[2, 3][..]), (DraftScope::Prompt, &[])] {
+        let mut drafter = Drafter::new(2, Roofline::fixed(Roofline::GPU_RIDGE));
+        drafter.scope = scope;
+        for _ in 0..5 {
+            learn(&mut drafter, &[1, 2, 3]);
+        }
+        assert_eq!(draft(&drafter, &other, 9, 1), expected);
+        assert_eq!(draft(&drafter, &DraftContext::new(&PROMPT), 9, 1), [1, 2]);
+    }
+}
+
+#[test]
 fn a_completion_that_begins_to_quote_its_prompt_goes_on_quoting() {
     let mut drafter = Drafter::new(2, Roofline::fixed(Roofline::GPU_RIDGE));
     let prompt: Vec<u32> = (10..30).collect();
