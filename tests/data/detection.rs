@@ -200,5 +200,5 @@ fn a_base_model_gets_a_config_that_trains() {
         "{printed}"
     );
     run("up t.toml --set run.steps=2 --set sft.steps=1 --set eval.problems=2");
-    assert_eq!(bench.steps("problems").len(), 2);
+    assert_eq!(bench.steps("t").len(), 2);
 }
