@@ -27,6 +27,7 @@ def play(task: dict, seed: int) -> tuple[float, str]:
 
     agent = Agent(
         "guide",
+        model="tina",
         tools=[look_at],
         tool_use_behavior="stop_on_first_tool",
         model_settings=ModelSettings(tool_choice="required"),

@@ -146,13 +146,14 @@ for line in sys.stdin:
 "#;
 
 #[test]
-fn a_program_keeps_the_users_key_and_is_told_what_it_does_not_get() {
+fn a_program_gets_a_key_that_the_config_names_and_is_told_what_it_does_not_get() {
     let Some(bench) = bench() else { return };
     fs::write(bench.path("game.py"), JUDGED).unwrap();
     let mut play = crate::fixtures::tina();
     play.current_dir(bench.path("."))
         .env("OPENAI_API_KEY", "the-users-key")
-        .args(["play", "run.toml", "--set=run.name=game", "--episodes=2"]);
+        .args(["play", "run.toml", "--set=run.name=game", "--episodes=2"])
+        .arg("--set=environment.pass_env=['OPENAI_API_KEY']");
     let output = play.output().unwrap();
     let [stdout, stderr] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
@@ -160,13 +161,44 @@ fn a_program_keeps_the_users_key_and_is_told_what_it_does_not_get() {
     let told = "the-users-key | answered | model: \"large-judge\" is not the policy";
     assert!(stdout.contains(told), "{stdout}{stderr}");
     assert!(stdout.contains("continue_final_message: is not supported in an environment"));
-    for warning in [
-        "TINA_ORIGINAL_OPENAI_API_KEY",
-        "is refused",
-        "sampling.temperature",
-    ] {
+    for warning in ["is refused", "sampling.temperature"] {
         assert_eq!(stderr.matches(warning).count(), 1, "{warning}: {stderr}");
     }
+    assert!(!stderr.contains("the-users-key"), "{stderr}");
+}
+
+/// Prompts the policy as Anthropic's client does, and shows it all variables, as an agent's shell can.
+const CURIOUS: &str = r#"
+import json, os, sys, urllib.request
+for line in sys.stdin:
+    body = {"model": os.environ["ANTHROPIC_MODEL"], "max_tokens": 4, "messages": [{"role": "user", "content": "hi"}]}
+    headers = {"X-Api-Key": os.environ["ANTHROPIC_API_KEY"], "Content-Type": "application/json"}
+    url = os.environ["ANTHROPIC_BASE_URL"] + "/v1/messages"
+    urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers))
+    print(dict(os.environ), file=sys.stderr, flush=True)
+    print(json.dumps({"id": json.loads(line)["id"], "reward": 1}), flush=True)
+"#;
+
+#[test]
+fn a_program_reaches_the_policy_and_sees_none_of_the_users_keys() {
+    let Some(bench) = bench() else { return };
+    fs::write(bench.path("game.py"), CURIOUS).unwrap();
+    let mut play = crate::fixtures::tina();
+    play.current_dir(bench.path(".")).args([
+        "play",
+        "run.toml",
+        "--set=run.name=game",
+        "--episodes=1",
+    ]);
+    let keys = "OPENAI_API_KEY ANTHROPIC_API_KEY ANTHROPIC_AUTH_TOKEN ANTHROPIC_BASE_URL ANTHROPIC_MODEL \
+                HF_TOKEN WANDB_API_KEY AWS_SECRET_ACCESS_KEY GITHUB_TOKEN DATABASE_URL MY_OWN";
+    play.envs(keys.split(' ').map(|name| (name, "the-users-key")));
+    let output = play.output().unwrap();
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+
+    assert!(stdout.contains("reward 1"), "{stdout}{stderr}");
+    assert!(stderr.contains("'PATH'"), "{stderr}");
     assert!(!stderr.contains("the-users-key"), "{stderr}");
 }
 

@@ -262,7 +262,7 @@ mod tests {
     /// the list would prevent runs that changed it from resuming.
     #[test]
     fn the_keys_that_may_change_on_resume_are_fixed() {
-        let expected = "algorithm.importance algorithm.max_staleness data.epochs environment.model_names eval.after eval.before eval.every eval.examples eval.max_tokens eval.patience \
+        let expected = "algorithm.importance algorithm.max_staleness data.epochs environment.model_names environment.pass_env eval.after eval.before eval.every eval.examples eval.max_tokens eval.patience \
             eval.samples eval.suite_dir eval.suite_prompt eval.suites eval.temperature eval.top_p learner.checkpoint_every learner.device \
             learner.full_entropy learner.keep_checkpoints learner.max_logprob_mismatch learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
             learner.ranks_listen learner.schedule_steps learner.warmup_steps model.backend reward.input_price \

@@ -468,10 +468,13 @@ section! {
         #[range = 2..=MAX_TOKENS]
         max_tokens: u32 = 2048;
         /// Model names that mean the policy in the program's requests, besides `tina`. Requests for
-        /// other models are refused. If it is empty, any name means the policy, except in an episode
-        /// that also requests `tina`.
+        /// other models are refused.
         #[change = Resume]
         model_names: Vec<String> = Vec::new();
+        /// Names of your environment variables that the program gets, such as an API key. It gets no
+        /// others, except for search paths, the locale and the like (docs/protocols.md).
+        #[change = Resume]
+        pass_env: Vec<String> = Vec::new();
     }
 }
 

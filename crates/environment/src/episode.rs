@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use super::{
     FinishedEpisode,
     conversation::{CallPrompt, CallTree},
-    model_names::{self, Addressee, ModelNames, POLICY},
+    model_names,
 };
 
 /// The position of an episode in the run, its task and its sampling parameters.
@@ -122,9 +122,6 @@ struct EpisodeState {
     abandoned: HashMap<RequestKey, VecDeque<PendingReply>>,
     /// Whether a request was refused because of `max_calls` or `max_tokens`.
     hit_limit: bool,
-    model_names: ModelNames,
-    /// The name of another model, if the policy has turned out to have answered in its place.
-    impersonated: Option<String>,
     last_worker: Arc<str>,
     /// Whether the program has returned its reward.
     over: bool,
@@ -284,7 +281,8 @@ impl Episode {
     /// Validates a chat completions request and counts it toward `environment.max_calls`.
     fn admit(&self, body: &Map<String, Value>) -> Result<AdmittedRequest, ApiError> {
         let mut state = self.open_state()?;
-        self.check_model(&mut state, body)?;
+        let name = body.get("model").and_then(Value::as_str);
+        model_names::check(name.unwrap_or_default(), &self.model.names)?;
         self.warn_of_sampling_fields(body);
 
         let most = self.model.max_calls;
@@ -301,43 +299,6 @@ impl Episode {
             Err(error) if error.param.as_deref() == Some("messages") => self.read(&mut state, body),
             question => question,
         }
-    }
-
-    /// Refuses a request that is meant for another model than the policy.
-    fn check_model(
-        &self,
-        state: &mut EpisodeState,
-        body: &Map<String, Value>,
-    ) -> Result<(), ApiError> {
-        let name = body
-            .get("model")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
-        match state.model_names.resolve(name, &self.model.names) {
-            Addressee::Policy => {}
-            Addressee::AssumedPolicy => warn_once(&format!(
-                "the policy answers the environment's requests for {name:?}, and is trained on those \
-                 responses. {}",
-                model_names::remedy(name)
-            )),
-            Addressee::PolicyAfter(other) => state.impersonated = Some(other),
-            Addressee::OtherModel => {
-                let problem = format!(
-                    "{name:?} is not the policy, which is the only model at this URL. {}",
-                    model_names::remedy(name)
-                );
-                // The program may catch the error, and return a default reward.
-                warn_once(&format!(
-                    "a request of the environment is refused: {problem}"
-                ));
-                return Err(ApiError {
-                    status: 404,
-                    code: Some("model_not_found"),
-                    ..ApiError::field("model", problem)
-                });
-            }
-        }
-        Ok(())
     }
 
     /// Warns of fields that the run's sampling parameters override. They aren't refused, because
@@ -471,14 +432,8 @@ impl Episode {
         completion.sample_index = self.spec.sample_index;
         if completion.tokens.is_empty() && matches!(answer.verdict, RewardScore::Scored(_)) {
             let reason = "the program never called the model; point its client at base_url or \
-                 OPENAI_BASE_URL";
+                 OPENAI_BASE_URL, and request `tina` or one of environment.model_names";
             answer.verdict = RewardScore::Unscored(reason.to_owned());
-        }
-        if let Some(other) = &state.impersonated {
-            answer.verdict = RewardScore::Unscored(format!(
-                "the program requested both {other:?} and {POLICY:?}, and the policy answered both. {}",
-                model_names::remedy(other)
-            ));
         }
         let reason = match &answer.verdict {
             RewardScore::Unscored(reason) => Some(reason),

@@ -7,8 +7,8 @@
 //! 3. The episode ends when the program returns its reward. `conversation` merges all of the
 //!    model's turns into one completion.
 //!
-//! `variables` points a program's API clients at the policy, and `model_names` recognizes requests
-//! that are meant for another model.
+//! `variables` withholds the user's keys from a program, and points its API clients at the policy.
+//! `model_names` refuses requests that are meant for another model.
 
 mod conversation;
 mod episode;
@@ -52,6 +52,10 @@ pub enum EnvironmentError {
     Key(#[from] NoRandomSource),
     #[error("can't start the local API server for the environment: {0}")]
     Listen(#[from] ListenError),
+    #[error(
+        "environment.pass_env: the variable {0} isn't set; set it, or remove it from that list"
+    )]
+    UnsetVariable(String),
     #[error(transparent)]
     Program(#[from] ProgramError),
     #[error("internal error: an episode ended without having started")]
@@ -85,6 +89,8 @@ impl Environment {
         log: Option<PathBuf>,
         calls: mpsc::UnboundedSender<ModelCall>,
     ) -> Result<Self, EnvironmentError> {
+        let own = Vec::from_iter(std::env::vars_os());
+        let inherited = variables::inherited(&own, &config.pass_env)?;
         let server = Server::start(new_secret()?).await?;
         let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
         let programs = ProgramPool::start(ProgramSpec {
@@ -97,6 +103,7 @@ impl Environment {
             timeout: seconds(config.timeout_s),
             start_timeout: seconds(config.start_timeout_s),
             log,
+            inherited: Some(inherited),
             variables: variables::for_program(&server.url("process-{process}"), &server.key),
         });
 

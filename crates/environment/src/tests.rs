@@ -219,7 +219,8 @@ impl EnvironmentFixture {
             start_timeout_s: 30.0,
             max_calls: 8,
             max_tokens: 200,
-            model_names: Vec::new(),
+            model_names: vec!["gpt-5".to_owned()],
+            pass_env: Vec::new(),
         };
         let (calls, mut asked) = mpsc::unbounded_channel();
         let tokenizer = text.tokenizer.clone();
@@ -417,16 +418,13 @@ async fn the_policy_is_not_trained_in_the_role_of_another_model() {
     assert_eq!(refused, Some("404 model_not_found false"));
     assert_eq!(fixture.read(&judged.completion).len(), 1);
 
-    let simulated = play(["user-simulator", "tina"]).await.response.verdict;
-    assert!(
-        matches!(&simulated, RewardScore::Unscored(reason) if reason.contains("user-simulator")),
-        "{simulated:?}"
-    );
+    let simulated = play(["user-simulator", "tina"]).await;
+    assert_eq!(fixture.read(&simulated.completion).len(), 1);
 
-    // An unchanged agent never uses the policy's own name.
+    // An unchanged agent never uses the policy's own name, so the config has the agent's.
     let unchanged = play(["gpt-5", "claude"]).await;
     assert_eq!(unchanged.response.verdict, RewardScore::Scored(1.0));
-    assert_eq!(fixture.read(&unchanged.completion).len(), 2);
+    assert_eq!(fixture.read(&unchanged.completion).len(), 1);
 }
 
 #[tokio::test]
@@ -481,6 +479,7 @@ async fn three_unresponsive_processes_fail_the_environment_with_the_log_tail() {
         max_calls: 8,
         max_tokens: 200,
         model_names: Vec::new(),
+        pass_env: Vec::new(),
     };
     let log = Some(folder.path().join("environment.log"));
     let (calls, _asked) = mpsc::unbounded_channel();

@@ -1,19 +1,65 @@
-//! The environment variables that point a program's API clients at the policy.
+//! The environment variables of a program. The policy may run commands there, so the program gets only
+//! those of the user that are known to be harmless, or that the config names.
 
-use tina_serve::warn_once;
+use std::ffi::OsString;
 
-use super::model_names::POLICY;
+use super::{EnvironmentError, model_names::POLICY};
 
-/// The variables that hold a client's own base URL or key. The program finds what the user had set
-/// under the second name.
-const ORIGINALS: [(&str, &str); 4] = [
-    ("OPENAI_API_KEY", "TINA_ORIGINAL_OPENAI_API_KEY"),
-    ("OPENAI_BASE_URL", "TINA_ORIGINAL_OPENAI_BASE_URL"),
-    ("OPENAI_API_BASE", "TINA_ORIGINAL_OPENAI_API_BASE"),
-    ("ANTHROPIC_BASE_URL", "TINA_ORIGINAL_ANTHROPIC_BASE_URL"),
+/// These say where programs, libraries and certificates are, and how to compute and write text.
+const HARMLESS: &str = "PATH HOME USER LOGNAME SHELL TERM TMPDIR TZ LANG LANGUAGE LC_ALL LC_CTYPE \
+    XDG_CACHE_HOME XDG_CONFIG_HOME XDG_DATA_HOME XDG_RUNTIME_DIR LD_LIBRARY_PATH DYLD_LIBRARY_PATH \
+    VIRTUAL_ENV CONDA_PREFIX PYENV_ROOT PYENV_VERSION PYTHONPATH PYTHONHOME PYTHONUSERBASE PYTHONHASHSEED \
+    PYTHONUNBUFFERED PYTHONDONTWRITEBYTECODE PYTHONIOENCODING PYTHONUTF8 NODE_PATH JAVA_HOME CARGO_HOME \
+    RUSTUP_HOME SSL_CERT_FILE SSL_CERT_DIR REQUESTS_CA_BUNDLE CURL_CA_BUNDLE NODE_EXTRA_CA_CERTS \
+    CUDA_VISIBLE_DEVICES OMP_NUM_THREADS HF_HOME HF_HUB_OFFLINE";
+/// These are harmless unless they have a user and a password.
+const PROXIES: [&str; 3] = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
+
+/// LangChain checks the second name of each API first.
+const POLICY_URLS: [&str; 4] = [
+    "OPENAI_BASE_URL",
+    "OPENAI_API_BASE",
+    "ANTHROPIC_BASE_URL",
+    "ANTHROPIC_API_URL",
 ];
+const POLICY_KEYS: [&str; 2] = ["OPENAI_API_KEY", "ANTHROPIC_API_KEY"];
+/// Anthropic's clients would send this in addition to the policy's key.
+const COMPETING_KEY: &str = "ANTHROPIC_AUTH_TOKEN";
+/// The second chooses the model of Claude Code.
+const POLICY_NAMES: [&str; 2] = ["TINA_MODEL", "ANTHROPIC_MODEL"];
 
-/// Returns the variables for a program that reaches the policy at `url` with `key`.
+/// Selects what a program gets of the user's variables. `named` is `environment.pass_env`.
+pub(super) fn inherited(
+    own: &[(OsString, OsString)],
+    named: &[String],
+) -> Result<Vec<(OsString, OsString)>, EnvironmentError> {
+    let mut variables = own.to_vec();
+    variables
+        .retain(|(name, value)| is_harmless(&name.to_string_lossy(), &value.to_string_lossy()));
+
+    for name in named {
+        let Some((_, value)) = own.iter().find(|(known, _)| known == &**name) else {
+            return Err(EnvironmentError::UnsetVariable(name.clone()));
+        };
+        let mut taken = POLICY_URLS.iter().chain(&POLICY_KEYS).chain(&POLICY_NAMES);
+        let name = if name == COMPETING_KEY || taken.any(|taken| taken == name) {
+            format!("TINA_ORIGINAL_{name}")
+        } else {
+            name.clone()
+        };
+        variables.push((name.into(), value.clone()));
+    }
+    Ok(variables)
+}
+
+fn is_harmless(name: &str, value: &str) -> bool {
+    if PROXIES.contains(&&*name.to_uppercase()) {
+        return !value.contains('@');
+    }
+    HARMLESS.split(' ').any(|harmless| harmless == name)
+}
+
+/// Returns the variables that point a program's API clients at the policy.
 pub(super) fn for_program(url: &str, key: &str) -> Vec<(&'static str, String)> {
     let own = |name: &str| std::env::var(name).ok();
     let [upper, lower] = ["NO_PROXY", "no_proxy"].map(own);
@@ -21,35 +67,12 @@ pub(super) fn for_program(url: &str, key: &str) -> Vec<(&'static str, String)> {
         without_proxy(own.as_ref().or(other.as_ref()).map_or("", String::as_str))
     };
     let mut variables = vec![
-        ("OPENAI_BASE_URL", url.to_owned()),
-        // LangChain checks `OPENAI_API_BASE` first.
-        ("OPENAI_API_BASE", url.to_owned()),
-        ("OPENAI_API_KEY", key.to_owned()),
-        ("TINA_MODEL", POLICY.to_owned()),
         ("NO_PROXY", direct(&upper, &lower)),
         ("no_proxy", direct(&lower, &upper)),
     ];
-    // Keep the user's own Anthropic key, because the program may call another model, such as an LLM
-    // judge.
-    if std::env::var_os("ANTHROPIC_API_KEY").is_none() {
-        variables.push(("ANTHROPIC_API_KEY", key.to_owned()));
-        variables.push(("ANTHROPIC_BASE_URL", url.to_owned()));
-    }
-
-    let mut moves = Vec::new();
-    for (name, original) in ORIGINALS {
-        let is_replaced = variables.iter().any(|(set, _)| *set == name);
-        if is_replaced && let Some(value) = own(name) {
-            variables.push((original, value));
-            moves.push(format!("your {name} is in {original}"));
-        }
-    }
-    if !moves.is_empty() {
-        warn_once(&format!(
-            "Tina points the environment's API clients at the policy. For calls to other models, {}",
-            moves.join(", and ")
-        ));
-    }
+    variables.extend(POLICY_URLS.map(|name| (name, url.to_owned())));
+    variables.extend(POLICY_KEYS.map(|name| (name, key.to_owned())));
+    variables.extend(POLICY_NAMES.map(|name| (name, POLICY.to_owned())));
     variables
 }
 
@@ -68,6 +91,33 @@ fn without_proxy(hosts: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_gets_a_secret_only_by_name() {
+        let own = "PATH=/bin OPENAI_API_KEY=a ANTHROPIC_AUTH_TOKEN=b HF_TOKEN=c DATABASE=d \
+                   http_proxy=http://proxy HTTPS_PROXY=http://me:pw@proxy";
+        let own = own.split(' ').filter_map(|pair| pair.split_once('='));
+        let own = Vec::from_iter(own.map(|(name, value)| (name.into(), value.into())));
+        let names = |named: &[&str]| {
+            let named = Vec::from_iter(named.iter().map(ToString::to_string));
+            let variables = inherited(&own, &named).map_err(|error| error.to_string())?;
+            let names = variables.iter().map(|(name, _)| name.to_string_lossy());
+            Ok::<_, String>(Vec::from_iter(names).join(" "))
+        };
+
+        assert_eq!(names(&[]).unwrap(), "PATH http_proxy");
+        assert_eq!(
+            names(&["DATABASE", "OPENAI_API_KEY", "ANTHROPIC_AUTH_TOKEN"]).unwrap(),
+            "PATH http_proxy DATABASE TINA_ORIGINAL_OPENAI_API_KEY TINA_ORIGINAL_ANTHROPIC_AUTH_TOKEN"
+        );
+        assert!(
+            names(&["MISSING"])
+                .unwrap_err()
+                .contains("MISSING isn't set")
+        );
+    }
+
     #[test]
     fn this_machine_is_added_to_the_hosts_without_a_proxy() {
         for (before, after) in [
@@ -75,7 +125,7 @@ mod tests {
             ("a.example,.b", "a.example,.b,127.0.0.1,localhost"),
             ("*", "*"),
         ] {
-            assert_eq!(super::without_proxy(before), after);
+            assert_eq!(without_proxy(before), after);
         }
     }
 }

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use tina_base::threads::run_blocking;
 use tina_config::RunConfig;
 use tina_data::Prompt;
-use tina_results::{Comparison, Completion, Group};
+use tina_results::{Comparison, Completion, Group, words::printable};
 use tokio::{io::AsyncWriteExt as _, process::Command, task::JoinError, time::timeout};
 
 use crate::{
@@ -130,7 +130,7 @@ impl AdvantageFunction {
 
         let stderr = match &self.log {
             Some(log) => File::options().create(true).append(true).open(log)?.into(),
-            None => Stdio::inherit(),
+            None => Stdio::piped(),
         };
         let keys = json!({"kept_sources": self.kept_sources});
         let words = command_of("python3", &[PINNED_SOURCES, RUNNER], &keys);
@@ -154,6 +154,7 @@ impl AdvantageFunction {
         let output = timeout(TIMEOUT, exchange)
             .await
             .map_err(|_| CallFailure::TimedOut)??;
+        eprint!("{}", printable(&String::from_utf8_lossy(&output.stderr)));
         if !output.status.success() {
             return Err(CallFailure::Exited(output.status));
         }

@@ -19,12 +19,14 @@
 mod clock;
 mod error;
 mod process;
+mod relay;
 mod response;
 mod slots;
 mod snapshot;
 mod watch;
 
 use std::{
+    ffi::OsString,
     path::{Path, PathBuf},
     sync::atomic::Ordering,
     time::Duration,
@@ -62,10 +64,12 @@ pub struct ProgramSpec {
     pub start_timeout: Duration,
     /// Whether a process writes an empty line once it has started, which ends the extra time.
     pub announces_start: bool,
-    /// The file for the program's stderr. If `None`, stderr is inherited.
+    /// The file for the program's stderr. If `None`, it is passed on to Tina's.
     pub log: Option<PathBuf>,
     /// Environment variables. `{process}` in a value is replaced by the process number.
     pub variables: Vec<(&'static str, String)>,
+    /// The variables that it gets from the user, with their values. `None` stands for all of them.
+    pub inherited: Option<Vec<(OsString, OsString)>>,
 }
 
 /// Builds the request for the process with the given number. It is called again if the request is

@@ -12,7 +12,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{ProgramResponse, ProgramSpec, error::ProcessFailure, response::parse_response};
+use super::{
+    ProgramResponse, ProgramSpec, error::ProcessFailure, relay::StderrRelay,
+    response::parse_response,
+};
 
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// A response for a whole step may be longer by this much for each completion's reason and metrics.
@@ -32,6 +35,7 @@ pub(super) struct Process {
     started: Instant,
     has_announced_start: bool,
     pub(super) answered: bool,
+    _relay: Option<StderrRelay>,
 }
 
 impl Process {
@@ -43,12 +47,22 @@ impl Process {
             .command
             .split_first()
             .ok_or_else(|| io::Error::other("the command is empty"))?;
+        let mut relay = None;
         let stderr = match &spec.log {
             Some(path) => open_log(path)?.into(),
-            None => Stdio::inherit(),
+            None => {
+                let (started, stderr) = StderrRelay::start()?;
+                relay = Some(started);
+                stderr
+            }
         };
 
-        let mut child = Command::from(process_in(&spec.files.working_folder, program))
+        let mut command = Command::from(process_in(&spec.files.working_folder, program));
+        if let Some(inherited) = &spec.inherited {
+            command.env_clear().envs(inherited.iter().cloned());
+            command.env_remove(TOKEN_VARIABLE);
+        }
+        let mut child = command
             .args(args)
             .envs(variables)
             .stdin(Stdio::piped())
@@ -71,6 +85,7 @@ impl Process {
             started: Instant::now(),
             has_announced_start: false,
             answered: false,
+            _relay: relay,
         })
     }
 

@@ -18,6 +18,7 @@ fn start(command: &[&str], slots: u32, timeout_ms: u64) -> ProgramPool {
         timeout: Duration::from_millis(timeout_ms),
         start_timeout: Duration::from_secs(20),
         log: None,
+        inherited: None,
         variables: Vec::new(),
     })
 }
@@ -173,6 +174,7 @@ async fn a_program_that_cannot_start_fails_with_the_reason() {
         timeout: Duration::from_secs(1),
         start_timeout: Duration::from_secs(20),
         log: Some(log),
+        inherited: None,
         variables: Vec::new(),
     });
     let error = ask_for(&program, ask("abc")).await.expect_err("given up");
@@ -208,6 +210,7 @@ async fn a_program_may_start_slowly_up_to_the_start_timeout() {
         timeout: Duration::from_millis(300),
         start_timeout: Duration::from_millis(start_ms),
         log: None,
+        inherited: None,
         variables: Vec::new(),
     };
     let slow = ProgramPool::start(spec("sleep 1", 20_000));
@@ -236,6 +239,7 @@ async fn a_program_may_exit_after_each_reply_and_report_a_reason_and_metrics() {
         timeout: Duration::from_secs(20),
         start_timeout: Duration::from_secs(20),
         log: None,
+        inherited: None,
         variables: vec![("WHICH", "process {process}".to_owned())],
     });
     for process in 0..5 {

@@ -56,6 +56,7 @@ impl RewardProgram {
                     timeout: Duration::from_secs_f64(program.timeout_s),
                     start_timeout: start_timeout(program.start_timeout_s),
                     log,
+                    inherited: None,
                     variables: Vec::new(),
                 };
                 (spec, Some(program.per), OnceCell::from(program.per))
@@ -159,6 +160,7 @@ fn python_spec(
         timeout: Duration::from_secs_f64(python.timeout_s),
         start_timeout: start_timeout(python.start_timeout_s),
         log,
+        inherited: None,
         variables: Vec::new(),
     }
 }
