@@ -29,7 +29,7 @@ def tina(command, *arguments, text=None):
 
 def log_probs(sequences, export=None):
     """Tina's, of each sequence's tokens from the second on, with this export or else with the run's adapter."""
-    model = ["--model", f"{OUT}/{export}"] if export else ["--run", RUN]
+    model = ["--model", f"{OUT}/{export}"] if export else [f"{RUN}@latest"]
     lines = "\n".join(json.dumps({"tokens": tokens}) for tokens in sequences)
     return [json.loads(line)["logprobs"] for line in tina("logprobs", *model, text=lines).splitlines()]
 
@@ -118,7 +118,7 @@ def check_llama(name, bound, same_answers=True, summary=max):
     apart(name, ours, theirs, bound, summary)
 
 
-ANSWERS = {question: tina("sample", "--run", RUN, "--max-tokens", "24", question).strip() for question in QUESTIONS}
+ANSWERS = {question: tina("sample", f"{RUN}@latest", "--max-tokens", "24", question).strip() for question in QUESTIONS}
 TOKENIZER = AutoTokenizer.from_pretrained(f"{OUT}/folder")
 
 

@@ -8,9 +8,15 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use tina_results::words::printable;
 use tracing::{Level, Subscriber};
 use tracing_subscriber::{
-    Layer, filter::Targets, layer::SubscriberExt as _, registry::LookupSpan,
+    Layer,
+    field::MakeExt as _,
+    filter::Targets,
+    fmt::format::{self, FormatFields},
+    layer::SubscriberExt as _,
+    registry::LookupSpan,
     util::SubscriberInitExt as _,
 };
 
@@ -22,10 +28,23 @@ fn filter(default: Level) -> Targets {
         .unwrap_or_else(|| Targets::new().with_default(default))
 }
 
+/// Fields may quote a model or a reward, and `tracing` escapes only a part of the message.
+fn printable_fields() -> impl for<'a> FormatFields<'a> + 'static {
+    let fields = format::debug_fn(|out, field, value| {
+        let value = printable(&format!("{value:?}"));
+        match field.name() {
+            "message" => out.write_str(&value),
+            name => write!(out, "{name}={value}"),
+        }
+    });
+    fields.delimited(" ")
+}
+
 /// Logs to standard error. `default` is the level if TINA_LOG isn't set.
 pub(crate) fn to_stderr(default: Level) {
     let layer = tracing_subscriber::fmt::layer()
         .log_internal_errors(false)
+        .fmt_fields(printable_fields())
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
         // The names of modules matter only to someone who filters by them.
@@ -46,6 +65,7 @@ pub(crate) fn warnings_to_stderr() {
 fn plain_warnings<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
     tracing_subscriber::fmt::layer()
         .log_internal_errors(false)
+        .fmt_fields(printable_fields())
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
         .without_time()
@@ -59,6 +79,7 @@ pub(crate) fn to_run_log() -> RunLog {
     let writer = log.clone();
     let file_layer = tracing_subscriber::fmt::layer()
         .log_internal_errors(false)
+        .fmt_fields(printable_fields())
         .with_writer(move || writer.clone())
         .with_ansi(false)
         .with_filter(filter(Level::INFO));

@@ -1,10 +1,15 @@
 //! The `tina` binary. It parses the command line and dispatches to a subcommand.
 //!
-//! - `commands` has one module per subcommand. `terminal` formats their output.
+//! - `commands` has one module per subcommand. `terminal` formats their output, and `output` makes
+//!   it safe to print.
 //! - `arguments` finds the run that an argument names, `policy` loads a model, and `lines` reads
 //!   JSON Lines.
 //! - `cluster` connects the processes of a run.
 //! - `allocator`, `cpu_threads`, `invocation`, `logging` and `shutdown` concern this process as a whole.
+
+// Its macros apply only to the modules that follow it.
+#[macro_use]
+mod output;
 
 mod allocator;
 mod arguments;
@@ -21,7 +26,6 @@ mod terminal;
 use std::{pin::Pin, process::ExitCode};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use tina_results::words::printable;
 use tracing::Level;
 
 use self::{
@@ -117,7 +121,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<Stopped>() => ExitCode::from(Stopped::EXIT_STATUS),
         Err(error) => {
-            eprintln!("error: {}", printable(&chain(error.as_ref())));
+            eprintln!("error: {}", chain(error.as_ref()));
             if error.is::<UsageError>() {
                 ExitCode::from(UsageError::EXIT_STATUS)
             } else if error.is::<WrongResults>() {

@@ -68,7 +68,7 @@ impl PolicyArgs {
         if is_run || first.is_dir() || text.starts_with("hf:") {
             eprintln!(
                 "warning: `{text}` is taken as input, because flags select the model; name a run as \
-                 RUN@latest, or a model with --model"
+                 RUN@best, or a model with --model"
             );
         }
         false
@@ -232,7 +232,7 @@ impl Policy {
                 let run = open_run(&reference.path, named)?;
                 let folder = arguments::adapter_folder(
                     &run,
-                    reference.adapter.unwrap_or(AdapterName::Latest),
+                    reference.adapter.unwrap_or(AdapterName::DEFAULT),
                 )?;
                 let lora = folder.as_deref().map(AdapterFolder::open).transpose()?;
                 let compute = compute.as_in_run(config.insert(run.config().clone()));

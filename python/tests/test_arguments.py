@@ -86,6 +86,11 @@ def test_the_token_is_not_logged():
     assert "secret" not in repr(args) + json.dumps(args.to_dict())
 
 
+def test_trackers_get_no_texts_of_tinas_own_keys():
+    args = GRPOConfig(tina={"teacher": {"url": "https://me:secret@example.com", "top_k": 8}})
+    assert args.to_dict()["tina"] == {"teacher": {"url": "(omitted)", "top_k": 8}}
+
+
 def test_the_parser_reads_a_file_and_lets_flags_override_it(tmp_path):
     @dataclass
     class OwnConfig(GRPOConfig):

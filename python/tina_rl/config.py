@@ -270,9 +270,10 @@ class TrainingArguments:
         return math.ceil(num_training_steps * (self.warmup_steps or self.warmup_ratio or 0))
 
     def to_dict(self) -> dict[str, Any]:
-        """Returns the arguments as JSON values, without the Hub's token."""
+        """Returns the arguments as JSON values for trackers, without the Hub's token and the texts in `tina`."""
         values = {item.name: getattr(self, item.name) for item in dataclasses.fields(self)}
         values["hub_token"] = "<HUB_TOKEN>"
+        values["tina"] = _without_texts(values["tina"])
         if "token" in (self.model_init_kwargs or {}):
             values["model_init_kwargs"] = {**values["model_init_kwargs"], "token": "<TOKEN>"}
         return dict(json.loads(json.dumps(values, default=str)))
@@ -491,6 +492,15 @@ def refuse_unsupported(args: TrainingArguments) -> None:
 _JSON_FIELDS = {
     item.name for kind in (GRPOConfig, SFTConfig) for item in dataclasses.fields(kind) if item.type == "JsonDict"
 }
+
+
+def _without_texts(value: Any) -> Any:
+    """Tina's own keys may hold URLs, commands and a reward's API key, so only their numbers are shown."""
+    if isinstance(value, dict):
+        return {name: _without_texts(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_texts(item) for item in value]
+    return value if value is None or isinstance(value, int | float) else "(omitted)"
 
 
 def _parse_json_dict(name: str, text: str) -> dict[str, Any]:

@@ -43,9 +43,12 @@ fn every_spelling_of_an_adapter_loads_the_same_weights() {
     let mut seen = Vec::new();
     for spellings in [
         &["--model model", "model", "r@base"][..],
-        &["--run r", "r", "runs/r@latest", "r@1"],
+        &["--run r@latest", "r@3", "runs/r@latest", "r@1@latest"],
         &[
             "--adapter runs/r/adapters/000002",
+            "r",
+            "--run r",
+            "r@1",
             "r@best",
             "r@step-2",
             "runs/r/adapters/000002 --model model",
@@ -68,8 +71,10 @@ fn commands_say_which_step_they_take() {
     let bench = trained();
     bench.copy("runs/r", "runs/other");
     for (line, meaning) in [
+        ("sample r hi --max-tokens 1", "r@best: step 2 of 3"),
+        ("eval r --json", "r@best: step 2 of 3"),
         (
-            "sample r hi --max-tokens 1",
+            "sample r@latest hi --max-tokens 1",
             "r@latest: step 3 of 3 (best is step 2)",
         ),
         (
@@ -188,6 +193,28 @@ fn the_server_s_default_is_the_named_adapter() {
         server.post("/v1/completions", &request).json()["model"],
         "step-2"
     );
+}
+
+#[test]
+fn the_server_and_its_chat_start_with_the_same_adapter() {
+    let bench = trained();
+    for (run, model, adapter) in [
+        ("r", "best", "best"),
+        ("r@latest", "latest", "latest"),
+        ("r@1", "step-1", "1"),
+    ] {
+        let server = Server::start(&bench, &["serve", run, "--listen", "127.0.0.1:0"]);
+        let request = json!({"prompt": "say 1", "max_tokens": 1});
+        assert_eq!(
+            server.post("/v1/completions", &request).json()["model"],
+            model
+        );
+        let page = server
+            .request("GET", "/data/run/r/0", "text/plain", b"")
+            .json();
+        assert_eq!(page["adapter"], adapter);
+        assert_eq!(page["links"], json!({"best": "step 2", "latest": "step 3"}));
+    }
 }
 
 #[test]

@@ -1,4 +1,6 @@
-//! Authentication, encryption, and limits on what a client can make a server do.
+//! Authentication, encryption, limits on what a client can make a server do, and what gets out.
 
 mod mutual_tls;
 mod request_limits;
+mod sharing;
+mod terminal;

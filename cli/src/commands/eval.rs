@@ -193,7 +193,7 @@ fn default_adapters(config: &RunConfig, named: Option<AdapterName>) -> Vec<Strin
     let saved = std::fs::read_dir(config.run_dir().join("adapters"));
     let mut saved = saved.into_iter().flatten().flatten();
     if saved.any(|entry| entry.path().join(tina_model::ADAPTER_WEIGHTS).exists()) {
-        adapters.push("best".to_owned());
+        adapters.push(AdapterName::DEFAULT.to_string());
     }
     adapters
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use tina_base::shell;
+use tina_config::AdapterName;
 use tina_export::{
     ExportInput, ExportOptions, ExportReport, HubRepository, MergedWeights, Visibility,
 };
@@ -56,14 +57,20 @@ pub(crate) struct Args {
     /// Export even if the exported chat template doesn't reproduce the prompts of training
     #[arg(long)]
     no_prompt_check: bool,
+    /// Quote a held-out example in the model card, instead of a placeholder
+    #[arg(long)]
+    quote_example: bool,
     /// Overwrite existing files
     #[arg(long, alias = "force")]
     overwrite: bool,
-    /// Also upload to this repository on the Hugging Face hub, which is created if it doesn't exist. Uses the
+    /// Also upload to this repository on the Hugging Face hub, which is created as private if it doesn't exist. Uses the
     /// token of Hugging Face's own tools (HF_TOKEN, or `hf auth login`)
     #[arg(long, value_name = "ORG/NAME")]
     push: Option<String>,
-    /// Create the repository as private, and refuse to upload to a public one
+    /// Create the repository as public, or upload to one that is
+    #[arg(long, requires = "push", conflicts_with = "private")]
+    public: bool,
+    /// Create the repository as private, and refuse to upload to a public one. This is the default
     #[arg(long, requires = "push")]
     private: bool,
     /// Print one JSON object instead of the list of files
@@ -89,7 +96,7 @@ impl Args {
             (Some(_), Some(_)) => return Err(UsageError::two_adapters(&self.run).into()),
             (Some(name), None) => name.to_string(),
             (None, Some(name)) => name.clone(),
-            (None, None) => "best".to_owned(),
+            (None, None) => AdapterName::DEFAULT.to_string(),
         };
         Ok(ExportInput::Run {
             folder: reference.path,
@@ -109,6 +116,7 @@ impl Args {
             dtype: self.dtype,
             keep_history: self.keep_history,
             check_prompts: !self.no_prompt_check,
+            quote_example: self.quote_example,
             overwrite: self.overwrite,
         }
     }
@@ -117,10 +125,10 @@ impl Args {
         let Some(name) = &self.push else {
             return Ok(None);
         };
-        let visibility = if self.private {
-            Visibility::Private
-        } else {
+        let visibility = if self.public {
             Visibility::Public
+        } else {
+            Visibility::Private
         };
         Ok(Some(HubRepository::new(name, visibility)?))
     }
@@ -197,4 +205,28 @@ fn to_json(report: &ExportReport, files: &[PathBuf], url: Option<&str>) -> Value
         "suggested_dtype": suggested_dtype.map(|dtype| dtype.to_string()),
         "url": url,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::{Cli, Command};
+
+    #[test]
+    fn a_repository_is_private_unless_the_user_asks() {
+        for (flag, visibility) in [
+            ("--json", Visibility::Private),
+            ("--private", Visibility::Private),
+            ("--public", Visibility::Public),
+        ] {
+            let line = ["tina", "export", "r", "--out=x", "--push=a/b", flag];
+            let Command::Export(args) = Cli::parse_from(line).command else {
+                panic!("not an export");
+            };
+            let expected = HubRepository::new("a/b", visibility).unwrap();
+            assert_eq!(args.repository().unwrap(), Some(expected));
+        }
+    }
 }

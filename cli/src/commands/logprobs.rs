@@ -1,9 +1,6 @@
 //! `tina logprobs`: prints per-token log-probs, for comparison with other implementations.
 
-use std::{
-    io::{BufRead as _, Write as _},
-    path::PathBuf,
-};
+use std::{io::BufRead as _, path::PathBuf};
 
 use serde::Serialize;
 use tina_model::Distribution;
@@ -18,7 +15,7 @@ use crate::{Failure, lines, policy};
 pub(crate) struct Args {
     #[command(flatten)]
     policy: policy::PolicyArgs,
-    /// Run, e.g. runs/NAME for its latest adapter, NAME@best or NAME@15; or a model, or the folder of an
+    /// Run, e.g. runs/NAME for its best adapter, NAME@latest or NAME@15; or a model, or the folder of an
     /// adapter in PEFT's format. Omit it if flags select the model
     #[arg(value_name = "RUN")]
     first: Option<PathBuf>,
@@ -40,15 +37,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let input = lines::open(input)?;
     let policy = policy::Policy::load(&args.policy, run)?;
 
-    let mut out = std::io::stdout().lock();
     for (index, line) in input.split(b'\n').enumerate() {
         let failed = |error: Failure| format!("line {}: {error}", index + 1);
         let Some(line) = lines::Line::read(&line?).map_err(|error| failed(error.into()))? else {
             continue;
         };
         let reply = reply(&policy, &line).map_err(failed)?;
-        writeln!(out, "{}", serde_json::to_string(&reply)?)?;
-        out.flush()?;
+        crate::output::write(&(serde_json::to_string(&reply)? + "\n"))?;
     }
     Ok(())
 }

@@ -28,10 +28,10 @@ use crate::{Failure, arguments, cpu_threads, policy};
 #[derive(Clone, Debug, clap::Args)]
 #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
-    /// Config file with an [environment]; or a run, e.g. runs/NAME for its latest adapter, NAME@best or NAME@15
+    /// Config file with an [environment]; or a run, e.g. runs/NAME for its best adapter, NAME@latest or NAME@15
     #[arg(value_name = "CONFIG|RUN")]
     target: PathBuf,
-    /// Adapter of the run, as in RUN@NAME [default: latest]
+    /// Adapter of the run, as in RUN@NAME [default: best]
     #[arg(long, value_name = "NAME")]
     adapter: Option<AdapterName>,
     /// New location of the run's base model, if it was moved after training
@@ -100,7 +100,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     while let (Some(episode), Some((task, number))) = (played.next().await, tasks.next()) {
         let row = task.row.as_deref().unwrap_or_default();
         println!("== episode {number}: {row}");
-        println!("{}\n", describe(&episode?, &loaded.text.tokenizer)?);
+        print_episode(&episode?, &loaded.text.tokenizer)?;
     }
     Ok(())
 }
@@ -127,7 +127,7 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     config.check_programs_and_keys(&config_file)?;
     let adapter = match &run {
         Some(run) => {
-            arguments::adapter_folder(run, reference.adapter.unwrap_or(AdapterName::Latest))?
+            arguments::adapter_folder(run, reference.adapter.unwrap_or(AdapterName::DEFAULT))?
         }
         None => None,
     };
@@ -173,30 +173,32 @@ async fn answer(engine: EngineHandle, call: ModelCall) {
     }
 }
 
-/// Formats an episode's transcript, with the model's turns highlighted, followed by its reward.
-fn describe(played: &FinishedEpisode, tokenizer: &Tokenizer) -> Result<String, Failure> {
+/// Prints an episode's transcript, with the model's turns highlighted, followed by its reward.
+fn print_episode(played: &FinishedEpisode, tokenizer: &Tokenizer) -> Result<(), Failure> {
     let (mark, end) = if std::io::stdout().is_terminal() {
         ("\x1b[1m", "\x1b[0m")
     } else {
         ("", "")
     };
-    let mut text = String::new();
     let mut rest = &played.completion.tokens[..];
     let episode = played.completion.episode.iter();
     for (at, conversation) in episode.flat_map(|one| &one.conversations).enumerate() {
         if at > 0 {
-            text += "-- next conversation\n";
+            println!("-- next conversation");
         }
         for turn in &conversation.turns {
             let (own, remaining) = rest.split_at(turn.sampled_tokens as usize);
             rest = remaining;
             let read = tokenizer.decode(&turn.context_tokens, true)?;
             let response = KeptMarkers::REASONING.decode(own, tokenizer)?;
-            text += &format!("{}\n{mark}> {}{end}\n", read.trim(), response.trim());
+            println!("{}", read.trim());
+            std::print!("{mark}");
+            print!("> {}", response.trim());
+            std::println!("{end}");
         }
     }
 
-    text += &match (&played.response.verdict, &played.response.reason) {
+    let mut text = match (&played.response.verdict, &played.response.reason) {
         (RewardScore::Scored(reward), Some(reason)) => format!("reward {reward}: {reason}"),
         (RewardScore::Scored(reward), None) => format!("reward {reward}"),
         (RewardScore::Unscored(reason), _) => format!("unscored: {reason}"),
@@ -204,5 +206,6 @@ fn describe(played: &FinishedEpisode, tokenizer: &Tokenizer) -> Result<String, F
     for (name, value) in &played.response.metrics {
         text += &format!(", {name} {value}");
     }
-    Ok(text)
+    println!("{text}\n");
+    Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    io::{BufRead as _, Write as _},
+    io::BufRead as _,
     path::PathBuf,
 };
 
@@ -104,9 +104,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         scorer.rank(task, &replies, &mut rewards).await?;
         scorer.finish(&mut rewards);
     }
-    let mut out = std::io::stdout().lock();
     for rewards in &judged {
-        writeln!(out, "{}", reply(&scorer, rewards))?;
+        crate::output::write(&format!("{}\n", reply(&scorer, rewards)))?;
     }
     Ok(())
 }

@@ -46,7 +46,7 @@ pub(crate) struct Args {
     /// Complete the raw prompt, without the chat template
     #[arg(long)]
     raw: bool,
-    /// Run, e.g. runs/NAME for its latest adapter, NAME@best or NAME@15; or a model, or the folder of an
+    /// Run, e.g. runs/NAME for its best adapter, NAME@latest or NAME@15; or a model, or the folder of an
     /// adapter in PEFT's format. Omit it if flags select the model
     #[arg(value_name = "RUN")]
     first: Option<String>,

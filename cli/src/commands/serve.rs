@@ -33,11 +33,11 @@ enum TemplateMode {
 #[derive(Clone, Debug, clap::Args)]
 #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
-    /// Run, e.g. runs/NAME. All its adapters are served, and NAME@best or NAME@15 selects the one for requests
+    /// Run, e.g. runs/NAME. All its adapters are served, and NAME@latest or NAME@15 selects the one for requests
     /// that name none. Or a model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file
     #[arg(value_name = "RUN|MODEL")]
     served: String,
-    /// Adapter of the run, as in RUN@NAME [default: latest]
+    /// Adapter of the run, as in RUN@NAME [default: best]
     #[arg(long, value_name = "NAME")]
     adapter: Option<AdapterName>,
     /// New location of the run's base model, if it was moved after training
@@ -83,7 +83,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     // For a run, the same port also serves the dashboard, which can chat with the base and trained
     // models.
     let runs = served_run.then(|| Runs::open(Path::new(&args.served)));
-    let runs = runs.transpose()?.map(|runs| runs.with_api(ModelApi::Own));
+    let runs = runs.transpose()?;
+    let adapter = args.adapter.unwrap_or(AdapterName::DEFAULT);
+    let runs = runs.map(|runs| runs.with_api(ModelApi::Own).with_adapter(adapter));
     let dashboard = |admission| runs.map(|runs| tina_dashboard::router(runs, admission));
     let (url, _) = tina_serve::serve(served, &options, token.as_deref(), dashboard).await?;
     println!("{url}/v1  (Ctrl-C stops it)");
@@ -115,11 +117,7 @@ impl Usage {
         let config = run.config();
         let UsageExample { message, question } =
             UsageExample::new(run.journal(), config, Some(&served.format.text));
-        let model = match served.default_adapter {
-            Some(adapter) => adapter.to_string(),
-            None if find_adapter("best", run.folder()).is_ok() => "best".to_owned(),
-            None => served.default_model(),
-        };
+        let model = served.default_model();
         if !config.data.chat {
             return Self {
                 rule: "The run has no chat template. Send the whole prompt, as in training:"
@@ -195,7 +193,8 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
         compute: compute.clone(),
     };
     let run = arguments::open_run(Path::new(name), args.model.as_deref())?;
-    if let Err(error) = arguments::adapter_folder(&run, args.adapter.unwrap_or(AdapterName::Latest))
+    if let Err(error) =
+        arguments::adapter_folder(&run, args.adapter.unwrap_or(AdapterName::DEFAULT))
     {
         if args.adapter.is_some() {
             return Err(error);
@@ -205,9 +204,9 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
     }
 
     let served = loader.load(&run)?;
-    if args.adapter.is_none() && find_adapter("latest", run.folder()).is_err() {
+    if args.adapter.is_none() && find_adapter("best", run.folder()).is_err() {
         let model = served.default_model();
-        eprintln!("note: until there is a `latest`, requests without a `model` use {model}");
+        eprintln!("note: until there is a `best`, requests without a `model` use {model}");
     }
     let usage = Usage::new(&run, &served);
     Ok((served, Some(usage)))

@@ -1,9 +1,6 @@
 //! `tina verify`: runs the math answer verifier on JSON lines.
 
-use std::{
-    io::{BufRead as _, Write as _},
-    path::PathBuf,
-};
+use std::{io::BufRead as _, path::PathBuf};
 
 use rayon::prelude::*;
 use serde_json::{Value, json};
@@ -51,7 +48,6 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         Some(Compat::MathVerify) => Verifier::MathVerify,
     };
     let mut input = lines::open(args.input.as_deref())?;
-    let mut out = std::io::stdout().lock();
     let mut count = 0;
     let mut unread = Vec::new();
     loop {
@@ -65,12 +61,12 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             .map(|(index, line)| reply(judge, count + index + 1, line))
             .collect();
         count += lines.len();
+        let mut text = String::new();
         for reply in replies.into_iter().flatten() {
             unread.extend(reply.get("line").cloned());
-            serde_json::to_writer(&mut out, &reply)?;
-            out.write_all(b"\n")?;
+            text += &format!("{reply}\n");
         }
-        out.flush()?;
+        crate::output::write(&text)?;
     }
     match unread.first() {
         None => Ok(()),

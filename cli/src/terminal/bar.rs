@@ -34,7 +34,7 @@ impl ProgressBar {
 
     pub(crate) fn show(&self, position: u64) {
         if self.is_visible {
-            eprint!("{CLEAR_LINE}{} {}", draw(position, self.length), self.label);
+            std::eprint!("{CLEAR_LINE}{} {}", draw(position, self.length), self.label);
         }
     }
 }
@@ -42,7 +42,7 @@ impl ProgressBar {
 impl Drop for ProgressBar {
     fn drop(&mut self) {
         if self.is_visible {
-            eprint!("{CLEAR_LINE}");
+            std::eprint!("{CLEAR_LINE}");
         }
     }
 }

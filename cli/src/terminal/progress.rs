@@ -219,7 +219,7 @@ impl Progress {
         }
         self.draw("");
         for line in lines {
-            println!("{}", words::printable(line));
+            println!("{line}");
         }
         self.draw(self.bar.as_deref().unwrap_or_default());
     }
@@ -227,6 +227,7 @@ impl Progress {
     /// Overwrites the terminal's last line. Line wrapping is turned off, so a long bar is clipped.
     fn draw(&self, bar: &str) {
         if self.bar.is_some() {
+            let bar = words::printable(bar);
             // A broken terminal must not fail the run.
             let _ = write!(io::stderr(), "\r\x1b[K\x1b[?7l{bar}\x1b[?7h");
         }

@@ -54,6 +54,9 @@ impl fmt::Display for AdapterName {
 }
 
 impl AdapterName {
+    /// What `RUN` without `@` stands for, in every command that uses a run's model.
+    pub const DEFAULT: Self = Self::Best;
+
     /// Returns where the run in `run_dir` keeps this adapter. The base model has no folder.
     pub fn folder_in(self, run_dir: &Path) -> Option<PathBuf> {
         Some(run_dir.join("adapters").join(self.folder_name()?))

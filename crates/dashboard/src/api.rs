@@ -12,7 +12,7 @@ use itertools::Itertools as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tina_base::RoundId;
-use tina_config::{RunConfig, differing_settings, documented_key};
+use tina_config::{AdapterName, RunConfig, differing_settings, documented_key};
 use tina_metrics::json;
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
@@ -30,7 +30,7 @@ use tina_results::{
     task_metrics,
     unscored::is_unscored_eval,
 };
-use tina_run::open::Origin;
+use tina_run::open::{Origin, find_adapter};
 use tina_run::{
     EndReason, RunLifecycle,
     attempt::{end_reason, journal_age},
@@ -40,7 +40,7 @@ use tina_run::{
     },
     improvement::{ImproveProgress, current_improvement},
     journal::{JournalReader, PromptRow},
-    messages,
+    messages, public,
 };
 use tokio::sync::watch;
 
@@ -71,6 +71,8 @@ pub enum ModelApi {
 pub struct Runs {
     folder: PathBuf,
     api: Option<ModelApi>,
+    /// The adapter that the chat starts with.
+    adapter: AdapterName,
     /// The latest status from the coordinator, if it runs in this process.
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
     /// The tokenizer that was loaded last, and the id of its run.
@@ -105,6 +107,7 @@ pub(crate) struct OpenRun {
     /// The run's config, or `None` if its file is gone or comes from another version of this
     /// program.
     pub(crate) config: Option<RunConfig>,
+    pub(crate) audience: Audience,
 }
 
 impl OpenRun {
@@ -129,6 +132,7 @@ impl Runs {
         let runs = Self {
             folder: folder.to_owned(),
             api: None,
+            adapter: AdapterName::DEFAULT,
             now: None,
             tokenizer: Arc::default(),
             audience: Audience::Operator,
@@ -139,8 +143,9 @@ impl Runs {
         Ok(runs)
     }
 
-    /// Leaves out the texts of warnings and errors, which may have logs and local paths.
-    pub(crate) fn for_sharing(self) -> Self {
+    /// Shows only the runs' [public view](tina_run::public), with their examples and completions.
+    #[must_use]
+    pub fn for_sharing(self) -> Self {
         let audience = Audience::Public;
         Self { audience, ..self }
     }
@@ -156,6 +161,11 @@ impl Runs {
     pub fn with_api(self, api: ModelApi) -> Self {
         let api = Some(api);
         Self { api, ..self }
+    }
+
+    #[must_use]
+    pub fn with_adapter(self, adapter: AdapterName) -> Self {
+        Self { adapter, ..self }
     }
 
     /// The folder of the run with this name.
@@ -183,6 +193,8 @@ impl Runs {
                 if let Some(api) = self.api {
                     answer["api"] = json!(api);
                     let folder = self.folder_of(run)?;
+                    answer["adapter"] = self.adapter.to_string().into();
+                    answer["links"] = json!(linked_adapters(&folder));
                     answer["corrections"] = count_corrections(&folder).into();
                     answer["improving"] = ImproveProgress::read(&folder).into();
                     answer["improvement"] = current_improvement(&folder.join(ADAPTERS)).into();
@@ -260,14 +272,14 @@ impl Runs {
     }
 
     fn find(&self, name: &str) -> Result<OpenRun, DashboardError> {
-        OpenRun::open(name.to_owned(), self.folder_of(name)?)
+        OpenRun::open(name.to_owned(), self.folder_of(name)?, self.audience)
     }
 
     pub fn list(&self) -> Result<Vec<RunListEntry>, DashboardError> {
         let read = |name: &str, folder: PathBuf| -> Result<_, DashboardError> {
-            let run = OpenRun::open(name.to_owned(), folder)?;
+            let run = OpenRun::open(name.to_owned(), folder, self.audience)?;
             let done = run.reader.steps_done()?;
-            let end = run.end(self.audience)?;
+            let end = run.end()?;
             let newest = run
                 .reader
                 .evals()?
@@ -308,14 +320,20 @@ impl Runs {
         let run = self.find(name)?;
         let (reader, config) = (&run.reader, run.config.as_ref());
         let done = reader.steps_done()?;
-        let end = run.end(self.audience)?;
+        let end = run.end()?;
         let mut steps = reader.steps(after.min(done.saturating_sub(LOOK_BACK as u64)))?;
         let evals = reader.evals()?;
         let counters = reader.counters()?;
-        let notes = run.notes(self.audience, end.as_ref(), done, &steps, &evals);
+        let notes = run.notes(end.as_ref(), done, &steps, &evals);
         let turn = notes::transition(&steps, config);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
-        let forks = crate::forks::shown_forks(reader)?;
+        let mut forks = crate::forks::shown_forks(reader)?;
+        let mut changes = tina_run::changes::read(reader, &run.folder)?;
+        if self.audience == Audience::Public {
+            steps = steps.into_iter().map(public::step).collect();
+            forks = forks.into_iter().map(public::fork).collect();
+            changes = changes.into_iter().map(public::run_change).collect();
+        }
         let about = (after == 0).then(
             || json!({"config": run.keys(), "logs": run.logs(), "turn": turn, "forks": forks}),
         );
@@ -344,7 +362,7 @@ impl Runs {
             "bottleneck": bottleneck,
             "steps": Value::from_iter(steps.iter().map(json::step)),
             "evals": Value::from_iter(evals.iter().map(json::eval)),
-            "changes": tina_run::changes::read(reader, &run.folder)?,
+            "changes": changes,
             "best": best,
             "measure": measure,
             "has_accuracy": measure.has_accuracy(),
@@ -378,6 +396,23 @@ impl Runs {
     }
 }
 
+/// Says what `best` and `latest` stand for, such as `step 5`.
+fn linked_adapters(folder: &Path) -> BTreeMap<&'static str, String> {
+    let mut links = BTreeMap::new();
+    for link in ["best", "latest"] {
+        let Ok(adapter) = find_adapter(link, folder) else {
+            continue;
+        };
+        let name = adapter.folder.file_name().unwrap_or_default();
+        let meaning = match adapter.step {
+            Some(step) => format!("step {step}"),
+            None => name.to_string_lossy().into_owned(),
+        };
+        links.insert(link, meaning);
+    }
+    links
+}
+
 /// Adds an evaluation's accuracy per label and per dataset, and the metrics of its task.
 fn add_details(answer: &mut Value, eval: &v1::EvalRecord, measure: Measure) {
     if measure.has_accuracy() && !is_unscored_eval(eval) {
@@ -397,7 +432,7 @@ fn add_details(answer: &mut Value, eval: &v1::EvalRecord, measure: Measure) {
 }
 
 impl OpenRun {
-    fn open(name: String, folder: PathBuf) -> Result<Self, DashboardError> {
+    fn open(name: String, folder: PathBuf, audience: Audience) -> Result<Self, DashboardError> {
         let reader = JournalReader::open(&folder.join(JOURNAL_FILE))?;
         let config = fs::read_to_string(folder.join(CONFIG_FILE)).ok();
         Ok(Self {
@@ -405,6 +440,7 @@ impl OpenRun {
             reader: reader.ok_or_else(|| DashboardError::NoRun(folder.clone()))?,
             config: config.and_then(|text| RunConfig::from_toml(&text).ok()),
             folder,
+            audience,
         })
     }
 
@@ -443,13 +479,12 @@ impl OpenRun {
     /// Returns the notes for the dashboard's header: how the run ended, diagnostics and warnings.
     fn notes(
         &self,
-        audience: Audience,
         end: Option<&EndReason>,
         done: u64,
         steps: &[tina_metrics::StepRecord],
         evals: &[v1::EvalRecord],
     ) -> Vec<String> {
-        let config = self.config.as_ref();
+        let (config, audience) = (self.config.as_ref(), self.audience);
         let last_log_line = match audience {
             Audience::Operator => self.last_log_line(),
             Audience::Public => None,
@@ -465,17 +500,20 @@ impl OpenRun {
         if audience == Audience::Operator {
             notes.extend(warnings.iter().map(|warning| format!("Warning {warning}")));
         } else if !warnings.is_empty() {
-            notes.push(format!(
-                "The run had warnings, which are in its {}.",
-                messages::WARNINGS_FILE
-            ));
+            notes.push(public::warnings_note());
         }
 
         // Filtering the training set by pass rate shifts every training curve, so the dashboard
         // shows a note about it.
         if config.is_some_and(|config| config.data.pass_rate.is_some()) {
             let problems = fs::read_to_string(self.folder.join(DATASET_SUMMARY_FILE));
-            notes.extend(problems.map(|text| format!("Dataset: {text}.")));
+            if let Ok(mut text) = problems {
+                // The lines after the counts name files.
+                if audience == Audience::Public {
+                    text.truncate(text.find('\n').unwrap_or(text.len()));
+                }
+                notes.push(format!("Dataset: {text}."));
+            }
         }
         notes
     }
@@ -486,14 +524,12 @@ impl OpenRun {
     }
 
     /// Returns why the run ended, or `None` while it is in progress.
-    fn end(&self, audience: Audience) -> Result<Option<EndReason>, DashboardError> {
-        let mut end = end_reason(&self.folder, &self.reader, self.config.as_ref())?;
-        if audience == Audience::Public
-            && let Some(EndReason::Failed(error) | EndReason::NoSignal(error)) = &mut end
-        {
-            *error = format!("the reason is in its {}", messages::ERROR_FILE);
-        }
-        Ok(end)
+    fn end(&self) -> Result<Option<EndReason>, DashboardError> {
+        let end = end_reason(&self.folder, &self.reader, self.config.as_ref())?;
+        Ok(match self.audience {
+            Audience::Operator => end,
+            Audience::Public => end.as_ref().map(public::end),
+        })
     }
 
     /// Whether a coordinator's status is that of this folder. A copy has the same id.
@@ -503,7 +539,10 @@ impl OpenRun {
     }
 
     fn keys(&self) -> Vec<Value> {
-        let keys = self.config.iter().flat_map(RunConfig::keys);
+        let keys = self.config.iter().flat_map(match self.audience {
+            Audience::Operator => RunConfig::keys,
+            Audience::Public => RunConfig::public_keys,
+        });
         keys.map(|key| {
             let value = key.value_without_paths();
             let name = documented_key(&key.key);

@@ -9,7 +9,7 @@ use tina_base::{GroupId, Purpose, RoundId, SampleId};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
 use tina_reply::ParsedReply;
-use tina_results::{Completion, RewardValue, suites::benchmark_score};
+use tina_results::{Completion, RewardValue, advice::notes::Audience, suites::benchmark_score};
 use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
 
 use crate::{
@@ -62,6 +62,19 @@ struct ShownSample {
     episode: Option<Episode>,
 }
 
+impl ShownSample {
+    /// Even a program that scores a completion may give an exception as its reason.
+    fn for_audience(mut self, audience: Audience) -> Self {
+        if audience == Audience::Public {
+            self.reasons.clear();
+            if let Some(episode) = &mut self.episode {
+                episode.reason.clear();
+            }
+        }
+        self
+    }
+}
+
 #[derive(Serialize)]
 pub(crate) struct ShownTokens {
     index: u32,
@@ -108,7 +121,7 @@ pub(crate) fn batch(
         let samples = own.map(|one| {
             let episode = one.wire().episode.as_ref().zip(episodes.as_mut());
             let episode = episode.map(|(episode, reader)| reader.read(episode, one.tokens()));
-            Ok(ShownSample {
+            let shown = ShownSample {
                 episode: episode.transpose()?,
                 advantage: if one.judged {
                     advantages.get(&one.id()).copied()
@@ -121,7 +134,8 @@ pub(crate) fn batch(
                     &reference,
                     &ParsedReply::new(&one.text, &prompt.text, &format, reasoning),
                 )
-            })
+            };
+            Ok(shown.for_audience(run.audience))
         });
         groups.push(ShownGroup {
             number: prompt.group.number(),

@@ -12,7 +12,7 @@ use tina_proto::v1;
 #[derive(Serialize)]
 pub(crate) struct Episode {
     /// The environment's explanation of the reward.
-    reason: String,
+    pub(crate) reason: String,
     conversations: Vec<Vec<TranscriptTurn>>,
 }
 

@@ -54,10 +54,22 @@ async function exampleOf(run) {
  * @param {HTMLSelectElement} select
  */
 async function offerAdapters(run, select) {
-  const offered = ['base', ...[...select.options].map((option) => option.value)];
+  // The API lists the adapter `15` as `step-15`.
+  const offered = ['base', `step-${run.adapter}`, ...[...select.options].map((option) => option.value)];
   for (const { id } of (await (await callApi(run, 'models')).json()).data) {
     if (!offered.includes(id)) select.append(el('option', {}, id));
   }
+}
+
+/**
+ * Adds to a response's title which adapter a name such as `best` stands for at the moment.
+ * @param {ServedRun & { done: number }} run
+ * @param {string} name
+ * @param {HTMLElement} title
+ */
+async function nameStep(run, name, title) {
+  const { links } = await ask('run', run.name, run.done);
+  if (links[name]) title.after(el('span', { class: 'soft' }, ` ${links[name]}`));
 }
 
 /**
@@ -71,7 +83,7 @@ async function asking(root, run) {
     const command = el('code', {}, `tina serve runs/${run.name}`);
     return root.replaceChildren(el('p', { class: 'soft' }, 'To chat with the model here, run ', command, '.'));
   }
-  const trained = el('select', { 'aria-label': 'adapter' }, run.done > 0 && el('option', {}, 'latest'));
+  const trained = el('select', { 'aria-label': 'adapter' }, run.done > 0 && run.adapter !== 'base' && el('option', {}, run.adapter ?? 'best'));
   // Listing the adapters makes `tina show` load the model, so the list is fetched only when the dropdown gets
   // focus.
   trained.onfocus = () => offerAdapters(run, trained).catch(trouble);
@@ -86,7 +98,9 @@ async function asking(root, run) {
     const content = question.value;
     const answers = ['base', trained.value].filter(Boolean).map((name) => {
       const text = el('pre');
-      const card = el('div', { class: 'sample not-judged', 'aria-busy': 'true' }, el('b', {}, name), text);
+      const title = el('b', {}, name);
+      const card = el('div', { class: 'sample not-judged', 'aria-busy': 'true' }, title, text);
+      nameStep(run, name, title).catch(trouble);
       answer(run, name, content, text)
         .then((id) => name !== 'base' && card.append(feedback(run, { id })))
         .catch((error) => (text.textContent += `\n${error.message}`))

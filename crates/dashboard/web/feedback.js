@@ -1,6 +1,6 @@
 // User feedback on the model's responses, and the button that fine-tunes the model on that feedback.
 
-/** @typedef {{ name: string, api?: string, corrections?: number, improving?: ?string, improvement?: ?string }} ServedRun */
+/** @typedef {{ name: string, api?: string, adapter?: string, corrections?: number, improving?: ?string, improvement?: ?string }} ServedRun */
 /** @typedef {{ id: string, line: number, question: string, answer: string, reward: number, error?: string }} Listed */
 /** @typedef {{ text: string, meets: boolean }} CheckedAnswer */
 /** @typedef {{ question: string, answer: string, reward: number, before: CheckedAnswer, after: CheckedAnswer }} Compared */

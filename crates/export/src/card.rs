@@ -4,7 +4,7 @@
 mod conditions;
 mod usage;
 
-use tina_config::RunConfig;
+use tina_config::{OMITTED, RunConfig, is_public_value, public_command, public_location};
 use tina_metrics::Metric;
 use tina_model::{Dtype, ModelSource, SamplingDefaults};
 use tina_proto::v1::EvalRecord;
@@ -76,6 +76,8 @@ pub(crate) struct ModelCard<'a> {
     /// The name of the exported file or folder.
     pub(crate) name: String,
     pub(crate) prompt: &'a ExportPrompt,
+    /// Whether the card's code sends a held-out example instead of a placeholder.
+    pub(crate) quotes_example: bool,
     /// Whether the export has a chat template that carries the prompt.
     pub(crate) has_template: bool,
     /// The sampling parameters of the run's evaluations.
@@ -181,13 +183,12 @@ impl ModelCard<'_> {
         !self.config.reward.is_empty() || self.config.has_environment()
     }
 
-    /// Returns the command of the training environment, or an empty string if there was none.
+    /// Returns the program of the training environment, or an empty string if there was none.
     fn environment(&self) -> String {
-        let parts = self.config.environment.command.iter();
-        parts
-            .map(|part| without_directory(part))
-            .collect::<Vec<_>>()
-            .join(" ")
+        let command = self.config.environment.command.iter();
+        let mut words = public_command(&Vec::from_iter(command.map(String::as_str)));
+        words.retain(|word| *word != OMITTED);
+        words.join(" ")
     }
 
     /// Describes the distillation teacher, or returns an empty string if there was none.
@@ -199,6 +200,7 @@ impl ModelCard<'_> {
         let mut text = match (&teacher.url, &teacher.model) {
             // The teacher server's URL is useless to readers of the model card, so only the teacher
             // model's name is given.
+            (Some(_), Some(name)) if is_public_value("teacher.model", name) => name.clone(),
             (Some(_), Some(name)) => without_directory(name),
             (Some(_), None) => "a remote model".to_owned(),
             (None, _) => without_directory(teacher.source.as_ref().unwrap_or(&config.model.source)),
@@ -398,12 +400,8 @@ fn evaluation_rows(names: [&'static str; 3], evals: &[EvalRecord], step: Option<
     rows
 }
 
-/// Shortens an absolute path to its file name, so that the card doesn't leak local paths.
 fn without_directory(source: &str) -> String {
-    match source.rsplit_once('/') {
-        Some((_, name)) if source.starts_with('/') => name.to_owned(),
-        _ => source.to_owned(),
-    }
+    public_location(source).to_owned()
 }
 
 #[cfg(test)]
@@ -429,6 +427,7 @@ mod tests {
             merged: None,
             name: "game".to_owned(),
             prompt: &ExportPrompt::read(&config, None, None, &drop).unwrap(),
+            quotes_example: false,
             has_template: true,
             sampling: crate::source::evaluation_sampling(&config, &[]),
             has_sampling_defaults: true,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use serde_json::{Value, json};
 use tina_config::RunConfig;
-use tina_data::{DataError, Example, ProgressCallback, PromptRenderer, ToolList};
+use tina_data::{DataError, Example, ProgressCallback, PromptRenderer, QuestionTemplate, ToolList};
 use tina_model::{ChatMessage, ChatRole};
 use tina_run::{open::Run, usage_example::UsageExample};
 
@@ -115,17 +115,7 @@ pub(crate) fn stand_in(
     usage: UsageExample,
     renderer: Option<&PromptRenderer<'_>>,
 ) -> Result<ChatExample, DataError> {
-    let tools = ToolList::from_config(config).ok().flatten();
-    let example = Example {
-        id: "for the model card".to_owned(),
-        tool_chat: tools.map(|tools| tina_data::ToolChat {
-            tools: tools.into(),
-            messages: vec![ChatMessage::user(&usage.message)],
-        }),
-        prompt: usage.message,
-        question: usage.question,
-        ..Example::default()
-    };
+    let example = example_of(config, usage);
     let system = config.data.system_prompt.as_deref();
     let prompt = renderer.map(|renderer| renderer.render_as(&example, system));
     Ok(ChatExample {
@@ -137,6 +127,37 @@ pub(crate) fn stand_in(
         id: example.id,
         question: example.question,
     })
+}
+
+/// Builds an example from the config alone.
+pub(crate) fn placeholder(config: &RunConfig) -> ChatExample {
+    let mut usage = UsageExample::new(None, config, None);
+    // A template with further fields can't be filled in, but it shows what a prompt consists of.
+    if QuestionTemplate::from_config(config).is_err() && config.data.prompt_template != "{question}"
+    {
+        usage.message.clone_from(&config.data.prompt_template);
+    }
+    let example = example_of(config, usage);
+    ChatExample {
+        tokens: Vec::new(),
+        request: request(&example, config.data.system_prompt.as_deref()),
+        id: example.id,
+        question: example.question,
+    }
+}
+
+fn example_of(config: &RunConfig, usage: UsageExample) -> Example {
+    let tools = ToolList::from_config(config).ok().flatten();
+    Example {
+        id: "for the model card".to_owned(),
+        tool_chat: tools.map(|tools| tina_data::ToolChat {
+            tools: tools.into(),
+            messages: vec![ChatMessage::user(&usage.message)],
+        }),
+        prompt: usage.message,
+        question: usage.question,
+        ..Example::default()
+    }
 }
 
 /// Converts an example to a request. `system` is used if the example has no system message.

@@ -77,6 +77,8 @@ pub struct ExportOptions {
     pub keep_history: bool,
     /// Whether the exported chat template must reproduce the prompts of training.
     pub check_prompts: bool,
+    /// Whether the model card quotes a held-out example.
+    pub quote_example: bool,
     pub overwrite: bool,
 }
 
@@ -106,7 +108,7 @@ pub fn export(
     {
         written.prompt.check(model)?;
     }
-    write_card(options.format, &source, &written, &target)?;
+    write_card(options, &source, &written, &target)?;
 
     let journal = source.run.as_ref().and_then(Run::journal);
     let steps_done = journal.map(JournalReader::steps_done).transpose()?;
@@ -134,12 +136,12 @@ fn check_same_format(options: &ExportOptions) -> Result<(), ExportError> {
 }
 
 fn write_card(
-    format: ExportFormat,
+    options: &ExportOptions,
     source: &ExportSource<'_>,
     written: &Written,
     target: &ExportTarget,
 ) -> Result<(), ExportError> {
-    let form = match format {
+    let form = match options.format {
         ExportFormat::Peft => ExportKind::Adapter,
         ExportFormat::Merged if target.is_gguf() => ExportKind::Gguf,
         ExportFormat::Merged => ExportKind::Folder,
@@ -160,6 +162,7 @@ fn write_card(
         merged: written.merged,
         name: target.name(),
         prompt: &written.prompt,
+        quotes_example: options.quote_example,
         has_template: source.config.data.chat && written.model.is_some(),
         sampling: evaluation_sampling(&source.config, stop_ids.unwrap_or_default()),
         has_sampling_defaults: source.has_evaluations(),

@@ -23,6 +23,8 @@ pub(crate) struct ExportPrompt {
     pub(crate) carried: RunPrompt,
     /// The run's held-out examples, or one stand-in.
     examples: Vec<ChatExample>,
+    /// An example that has nothing of the dataset.
+    pub(crate) placeholder: ChatExample,
     template: Option<QuestionTemplate>,
     is_chat: bool,
     has_tools: bool,
@@ -94,6 +96,7 @@ impl ExportPrompt {
                 tools: tools.cloned().unwrap_or_default(),
                 variables: config.data.chat_template_kwargs.0.clone(),
             },
+            placeholder: examples::placeholder(config),
             template,
             is_chat: config.data.chat,
             has_tools: has_tools || config.has_tool_call_reward(),
@@ -117,7 +120,7 @@ impl ExportPrompt {
         Ok(())
     }
 
-    /// Returns the shortest example, for the model card.
+    /// Returns the shortest example, which the model card may quote.
     pub(crate) fn example(&self) -> Option<&ChatExample> {
         self.examples
             .iter()

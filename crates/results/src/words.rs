@@ -66,9 +66,19 @@ pub fn number(mean: Estimate) -> String {
     format!("{mean} ({low} to {high})")
 }
 
-/// Replaces the control characters with which a user's or a model's text could command a terminal.
+/// Escapes the control characters with which a user's or a model's text could command a terminal. Line
+/// ends and tabs stay. The escapes are those of JSON, so JSON keeps its value.
 pub fn printable(text: &str) -> String {
-    text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', " ")
+    let mut shown = String::with_capacity(text.len());
+    for (at, character) in text.char_indices() {
+        let is_layout = matches!(character, '\n' | '\t') || text[at..].starts_with("\r\n");
+        if character.is_control() && !is_layout {
+            shown += &format!("\\u{:04x}", u32::from(character));
+        } else {
+            shown.push(character);
+        }
+    }
+    shown
 }
 
 /// Formats an evaluation's result with its interval.

@@ -14,6 +14,7 @@
 //!   one that replaces it.
 //! - [`ProgramIdentity`] tells which code has scored a step. [`working_folder`] remembers where that ran, and
 //!   [`teacher_adapter`] keeps the teacher.
+//! - [`public`] has what may be shown of a run to others.
 //! - [`rollouts`] exports the completions that the steps sampled, and [`sampling`] has their parameters.
 //! - `upgrade` supplies what earlier releases didn't record.
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
@@ -37,6 +38,7 @@ pub mod messages;
 pub mod open;
 mod program_identity;
 pub mod provenance;
+pub mod public;
 pub mod rollouts;
 pub mod sampling;
 pub mod settings_history;

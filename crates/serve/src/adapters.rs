@@ -46,18 +46,20 @@ pub(crate) fn list(adapters: Option<&Path>) -> Vec<(String, Option<PathBuf>)> {
         })
         .collect();
     found.sort_unstable_by_key(|(name, _)| match name {
-        AdapterName::Latest => (0, 0),
-        AdapterName::Best => (1, 0),
+        AdapterName::Best => (0, 0),
+        AdapterName::Latest => (1, 0),
         AdapterName::Step(step) => (2, *step),
         AdapterName::Improved(number) => (3, *number),
         AdapterName::Base => (4, 0),
     });
 
-    // If a copy of the run has lost `latest`, the newest step is the default.
-    let has_latest = matches!(found.first(), Some((AdapterName::Latest, _)));
+    // If a copy of the run has lost both links, the newest step is the default.
+    let has_link = matches!(
+        found.first(),
+        Some((AdapterName::Best | AdapterName::Latest, _))
+    );
     let mut names = found.iter().map(|(name, _)| name);
-    if !has_latest
-        && let Some(newest) = names.rposition(|name| matches!(name, AdapterName::Step(_)))
+    if !has_link && let Some(newest) = names.rposition(|name| matches!(name, AdapterName::Step(_)))
     {
         found[..=newest].rotate_right(1);
     }
@@ -145,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_has_lost_latest_defaults_to_its_newest_step() {
+    fn a_run_that_has_lost_its_links_defaults_to_its_newest_step() {
         let run = tempfile::tempdir().unwrap();
         let latest = run.path().join("latest");
         let assert_default = |name: &str, folder: &str| {
@@ -158,7 +160,6 @@ mod tests {
         write_adapters(run.path(), &["000005", "000120", "improved-1"]);
         assert_default("step-120", "000120");
 
-        symlink("000005", run.path().join("best")).unwrap();
         fs::create_dir(&latest).unwrap();
         assert_default("step-120", "000120");
         assert_eq!(
@@ -170,6 +171,9 @@ mod tests {
         fs::remove_dir(&latest).unwrap();
         fs::write(&latest, "improved-1").unwrap();
         assert_default("latest", "improved-1");
+
+        symlink("000005", run.path().join("best")).unwrap();
+        assert_default("best", "000005");
     }
 
     #[test]
@@ -185,7 +189,7 @@ mod tests {
         symlink("000005", run.path().join("best")).unwrap();
         assert_eq!(
             names(folder),
-            ["latest", "best", "step-5", "step-120", "base"]
+            ["best", "latest", "step-5", "step-120", "base"]
         );
         let at = |name| {
             find(name, folder)
@@ -193,13 +197,13 @@ mod tests {
                 .1
                 .map(|place| place.file_name().unwrap().to_owned())
         };
-        assert_eq!(at(None).unwrap(), "000120");
-        assert_eq!(at(Some("best")).unwrap(), "000005");
+        assert_eq!(at(None).unwrap(), "000005");
+        assert_eq!(at(Some("latest")).unwrap(), "000120");
         assert_eq!(at(Some("step-5")).unwrap(), "000005");
         assert_eq!(at(Some("5")).unwrap(), "000005");
         assert_eq!(at(Some("base")), None);
         let error = find(Some("../best"), folder).unwrap_err();
         assert_eq!((error.status, error.code), (404, Some("model_not_found")));
-        assert!(error.message.contains("latest, best, step-5"), "{error}");
+        assert!(error.message.contains("best, latest, step-5"), "{error}");
     }
 }

@@ -105,7 +105,7 @@ pub struct ServedModel {
     pub run: Option<FollowedRun>,
     /// The run's `adapters` folder. The run may still be writing to it.
     pub adapters: Option<PathBuf>,
-    /// The adapter for requests without a `model`. `None` selects the latest one.
+    /// The adapter for requests without a `model`. `None` selects the best one.
     pub default_adapter: Option<AdapterName>,
     /// The prompt template that chat requests apply to user messages. `None` leaves them unchanged.
     pub prompt_template: Option<UserPromptTemplate>,

@@ -5,7 +5,7 @@
 //! fork, and a tracker that has failed in between. Training never waits for these tasks.
 //!
 //! - `follower` is the task, and `records` finds what a tracker lacks.
-//! - `scalars` names the metrics, and `public_config` removes secrets from the config.
+//! - `scalars` names the metrics, and `public_config` arranges the settings that may be shown.
 //! - `event_files` writes for TensorBoard. `wandb` calls W&B's client in a child process.
 
 mod event_files;

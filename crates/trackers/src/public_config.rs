@@ -1,16 +1,11 @@
-//! Makes the copy of a run's config that may leave the machine.
-//!
-//! Tina reads its own secrets from files and environment variables. But users also put keys into a
-//! program's arguments and into URLs, so those parts are left out.
+//! Arranges a run's public settings for W&B.
 
 use serde_json::{Map, Value};
 use tina_config::RunConfig;
 
-const OMITTED: &str = "(omitted)";
-
 /// Returns the config as a JSON object with an object for each section.
 pub(super) fn public_config(config: &RunConfig) -> Map<String, Value> {
-    let Ok(Value::Object(mut sections)) = serde_json::to_value(config.to_table()) else {
+    let Ok(Value::Object(mut sections)) = serde_json::to_value(config.public_table()) else {
         return Map::new();
     };
 
@@ -21,49 +16,7 @@ pub(super) fn public_config(config: &RunConfig) -> Map<String, Value> {
         let numbered = numbered.map(|(index, reward)| (index.to_string(), reward));
         sections.insert("reward".to_owned(), numbered.collect());
     }
-
-    sections.values_mut().for_each(remove_secrets);
     sections
-}
-
-fn remove_secrets(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                match &**name {
-                    "command" | "kwargs" => omit_texts(value),
-                    _ => remove_secrets(value),
-                }
-            }
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_secrets),
-        Value::String(text) => {
-            if let Some(url) = without_credentials(text) {
-                *text = url;
-            }
-        }
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
-}
-
-fn omit_texts(value: &mut Value) {
-    match value {
-        Value::Object(fields) => fields.values_mut().for_each(omit_texts),
-        Value::Array(items) => items.iter_mut().for_each(omit_texts),
-        Value::String(text) => OMITTED.clone_into(text),
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
-}
-
-/// Returns a URL without its user, password and query, or `None` if the text isn't a URL.
-fn without_credentials(text: &str) -> Option<String> {
-    let (scheme, rest) = text.split_once("://")?;
-    if scheme.contains(char::is_whitespace) {
-        return None;
-    }
-    let rest = rest.split(['?', '#']).next()?;
-    let rest = rest.rsplit('@').next()?;
-    Some(format!("{scheme}://{rest}"))
 }
 
 #[cfg(test)]
@@ -107,6 +60,6 @@ token_file = "SECRET.txt"
         let prompt = &public["data"]["system_prompt"];
         assert_eq!(prompt, "Is https://a.example up? Say so.");
         assert_eq!(public["reward"]["1"]["kwargs"]["scale"], 2);
-        assert_eq!(public["reward"]["2"]["url"], "https://judge.example/v1");
+        assert_eq!(public["reward"]["2"]["url"], "(omitted)");
     }
 }

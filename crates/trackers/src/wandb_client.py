@@ -25,6 +25,14 @@ STEP_METRIC = "train/global_step"
 LAST_LOGGED = {"step": "tina/last_step", "eval": "tina/last_eval"}
 # If the coordinator is killed, this program has so many seconds to upload the rest.
 ORPHAN_SECONDS = 30
+# By default, the client uploads this machine's name and paths, the Git remote, and whatever this process prints.
+PRIVATE_SETTINGS = {
+    "x_disable_meta": True,
+    "x_save_requirements": False,
+    "disable_git": True,
+    "save_code": False,
+    "console": "off",
+}
 
 
 def successive_ids(first: str) -> list[str]:
@@ -62,6 +70,7 @@ class WandbRun:
             resume=settings.resume or (None if self._is_offline else "allow"),
             config=request["config"],
             allow_val_change=True,
+            settings=PRIVATE_SETTINGS,
         )
 
         for name in (STEP_METRIC, *LAST_LOGGED.values()):

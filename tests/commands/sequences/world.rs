@@ -367,9 +367,10 @@ impl World {
             json!({"text": QUESTION}).to_string(),
         )
         .unwrap();
-        let Some(ended) =
-            self.with_weights(name, &format!("logprobs --run runs/{name} text.jsonl"))
-        else {
+        let Some(ended) = self.with_weights(
+            name,
+            &format!("logprobs --run runs/{name} --adapter latest text.jsonl"),
+        ) else {
             return;
         };
         let reply: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
@@ -412,6 +413,7 @@ impl World {
                 .insert(name, Server::start(&self.bench, &arguments));
         }
         let request = json!({
+            "model": "latest",
             "messages": [{"role": "user", "content": QUESTION}],
             "temperature": 1, "top_p": 1, "max_tokens": 1, "seed": 1, "logprobs": true,
         });

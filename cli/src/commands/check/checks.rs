@@ -5,7 +5,6 @@ use std::path::Path;
 use tina_config::RunConfig;
 use tina_model::{ModelConfig, TextModel};
 use tina_prepare::{Fallbacks, Inspection, LocalDevices, Obstacles, PrepareError, model_error};
-use tina_results::words::printable;
 use tina_scoring::{TestCheck, python::inspection::check_functions, readiness::check_rewards};
 
 use crate::{Failure, block_on, chain, commands::data::print_note, cpu_threads};
@@ -126,7 +125,7 @@ fn check_devices(
 
 fn warn_of_obstacles(obstacles: &[String]) {
     for obstacle in obstacles {
-        eprintln!("warning: on this machine, {}", printable(obstacle));
+        eprintln!("warning: on this machine, {obstacle}");
     }
     if !obstacles.is_empty() {
         eprintln!(

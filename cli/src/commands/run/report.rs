@@ -25,7 +25,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let folder = arguments::run_folder(&args.run);
     if args.json {
-        println!("{}", Runs::open(&folder)?.only()?);
+        println!("{}", Runs::open(&folder)?.for_sharing().only()?);
         return Ok(());
     }
     if !folder.join(JOURNAL_FILE).exists() {

@@ -1,9 +1,6 @@
 //! `tina run rollouts`: prints a run's training completions as JSON Lines.
 
-use std::{
-    io::{self, ErrorKind, Write as _},
-    path::PathBuf,
-};
+use std::{io::ErrorKind, path::PathBuf};
 
 use tina_run::{
     open::{describe_step, find_step},
@@ -61,7 +58,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         for rollout in reader.step(step)?.iter() {
             is_empty = false;
             let line = serde_json::to_string(&rollout)? + "\n";
-            match io::stdout().write_all(line.as_bytes()) {
+            match crate::output::write(&line) {
                 Ok(()) => {}
                 // A reader such as `head` has seen enough.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),

@@ -77,9 +77,7 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     ));
     add_steps(&mut lines, status);
 
-    // Errors, notes and names may quote a model or a reward, whose text must not control the terminal.
-    let is_unsafe = |character: char| character.is_control() && !matches!(character, '\n' | '\t');
-    lines.join("\n").replace(is_unsafe, " ") + "\n"
+    lines.join("\n") + "\n"
 }
 
 /// Returns the phase of a run in progress, and otherwise the state that the list of runs shows.

@@ -21,7 +21,7 @@ mod workers;
 use std::{
     cell::RefCell,
     env,
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -202,7 +202,7 @@ impl Console {
     fn close(self, last: Option<&RunStatus>) {
         self.tty.leave();
         if let Some(status) = last {
-            let _ = io::stdout().write_all(text::to_text(status).as_bytes());
+            let _ = crate::output::write(&text::to_text(status));
         }
     }
 }

@@ -170,7 +170,6 @@ fn print_next_commands(summary: &RunSummary, config: &RunConfig) {
     let run = shell::argument(&folder);
     println!("The adapter, in PEFT's format: {adapter}");
 
-    // The commands have different defaults, so users would otherwise try one adapter and export another.
     let mut model = run.clone();
     if let Some(best) = &summary.earlier_best {
         model = shell::argument(&format!("{folder}@{}", AdapterName::Best));

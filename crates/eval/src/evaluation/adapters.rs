@@ -71,7 +71,7 @@ fn find_one(
         name.parse::<AdapterName>().is_ok() || Path::new(&name).join(ADAPTER_WEIGHTS).exists();
     if !is_adapter && (reference.adapter.is_some() || Run::exists(&reference.path)) {
         let other = Run::open(&reference.path, Overrides::default())?;
-        let wanted = reference.adapter.unwrap_or(AdapterName::Best);
+        let wanted = reference.adapter.unwrap_or(AdapterName::DEFAULT);
         let adapter = other.select_adapter(&wanted.to_string(), announce)?;
         name = adapter
             .ok_or(AdapterError::OtherBaseModel)?

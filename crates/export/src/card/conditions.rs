@@ -8,7 +8,7 @@ use tina_run::{journal::JournalReader, settings_history::SettingsHistory};
 
 use crate::ExportError;
 
-/// The other sections have addresses, commands and credentials, which a public card must not show.
+/// The table describes the rewards and the teacher, and the other sections say where the run computed.
 const SECTIONS: [&str; 8] = [
     "model",
     "lora",
@@ -27,17 +27,17 @@ const MAX_VALUE_CHARACTERS: usize = 200;
 /// Lists the settings of training and evaluation that differ from their defaults.
 pub(super) fn settings(config: &RunConfig) -> String {
     let mut lines = Vec::new();
-    for set in config.keys().into_iter().filter(|set| set.changed) {
+    for set in config.public_keys().into_iter().filter(|set| set.changed) {
         let key = documented_key(&set.key);
-        if is_public(&key) {
-            lines.push(format!("{key} = {}", shortened(&set.value_without_paths())));
+        if is_of_interest(&key) {
+            lines.push(format!("{key} = {}", shortened(&set.value)));
         }
     }
     let intro = "These settings differ from Tina's defaults, or were derived from the model:";
     section("Settings", intro, &lines)
 }
 
-fn is_public(key: &str) -> bool {
+fn is_of_interest(key: &str) -> bool {
     let (section, name) = key.split_once('.').unwrap_or_default();
     key == "run.seed" || SECTIONS.contains(&section) && !OMITTED_KEYS.contains(&name)
 }
@@ -61,8 +61,8 @@ pub(super) fn earlier_settings(
                     && [".name", ".weight"]
                         .iter()
                         .any(|end| change.key.ends_with(end));
-            if is_public(&change.key) || is_in_table {
-                let value = shortened(&change.was);
+            if is_of_interest(&change.key) || is_in_table {
+                let value = shortened(&change.public().was);
                 lines.push(format!(
                     "up to step {}: {} = {value}",
                     fork.step, change.key

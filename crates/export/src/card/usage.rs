@@ -105,11 +105,14 @@ impl ModelCard<'_> {
 
     /// Returns the request that the card's code sends.
     fn request(&self) -> ChatRequest {
-        match self.prompt.example() {
-            Some(example) if self.has_template => self.prompt.request_without_defaults(example),
-            Some(example) => example.request.clone(),
-            None => ChatRequest::default(),
+        let mut example = &self.prompt.placeholder;
+        if self.quotes_example {
+            example = self.prompt.example().unwrap_or(example);
         }
+        if self.has_template {
+            return self.prompt.request_without_defaults(example);
+        }
+        example.request.clone()
     }
 
     fn commands(&self) -> String {

@@ -82,7 +82,7 @@ fn upload_by(
     if private && !is_new && !client.is_private().map_err(explain)? {
         return Err(failed(
             "the repository exists and is public, so nothing was uploaded: make it private in its \
-             settings, choose another name, or omit --private",
+             settings, choose another name, or pass --public",
         ));
     }
     let mut local = Vec::with_capacity(files.len());

@@ -57,8 +57,7 @@ pub fn find_step(run_dir: &Path, name: AdapterName, steps_done: u64) -> Result<u
     )))
 }
 
-/// Returns the line that says which step `name` stands for. Commands have different defaults, so it
-/// also points out if `latest` isn't the best.
+/// Returns the line that says which step `name` stands for. It also points out if `latest` isn't the best.
 pub fn describe_step(
     run_dir: &Path,
     name: AdapterName,

@@ -3,7 +3,7 @@
 use std::{fs, sync::Arc};
 
 use tina_base::{device::DeviceName, threads};
-use tina_config::{Backend, RunConfig};
+use tina_config::{Backend, RunConfig, is_public_value};
 use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests};
 use tina_metrics::{Metric, StepRecord};
 use tina_model::TextModel;
@@ -39,6 +39,9 @@ pub(super) struct Trial {
     setup: Setup,
     /// The keys of `--set`. Their values may be secret.
     changed_keys: Vec<String>,
+    /// Whether `--set` has brought in a program, an address or another private value. The run's errors
+    /// and warnings could quote it, so they then stay out of the report.
+    has_private_settings: bool,
 }
 
 /// What the run has reported so far.
@@ -59,7 +62,12 @@ impl Trial {
             return Err("--set model.source: use `--model SOURCE` to choose the model".into());
         }
 
+        let mut sets = args.sets.iter().filter_map(|set| set.split_once('='));
+        let is_private = |(key, value): (&str, &str)| {
+            key.trim().starts_with("reward") || !is_public_value(key.trim(), value.trim())
+        };
         Ok(Self {
+            has_private_settings: sets.any(is_private),
             setup: Setup::new(devices, &SHORT, args)?,
             changed_keys,
         })
@@ -78,6 +86,12 @@ impl Trial {
         let (observed, outcome) = self.train().await;
         let finding = match outcome {
             Err(error) if error.is_stop() => return Err(Stopped.into()),
+            Err(error) if self.has_private_settings => {
+                eprintln!("the run failed: {}", crate::chain(&error));
+                let detail =
+                    "the run failed; its error isn't in this report, because it may quote --set";
+                Finding::new(NAME, Status::Failed, detail)
+            }
             Err(error) => Finding::new(NAME, Status::Failed, crate::chain(&error)),
             Ok(summary) if summary.stopped_early && !observed.is_decided => {
                 return Err(Stopped.into());
@@ -115,6 +129,11 @@ impl Trial {
     fn warnings(&self) -> Vec<Finding> {
         let path = self.config().run_dir().join(WARNINGS_FILE);
         let text = fs::read_to_string(path).unwrap_or_default();
+        if self.has_private_settings && !text.is_empty() {
+            eprint!("the run's warnings:\n{text}");
+            let detail = "they aren't in this report, because they may quote --set";
+            return vec![Finding::new("run warnings", Status::Warning, detail)];
+        }
         let lines = text.lines().take(MAX_WARNINGS);
         lines
             .map(|line| Finding::new("run warning", Status::Warning, line))
