@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from types import ModuleType
 from typing import Any
 
 from tina_rl._optional import optional_import
+
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]|\r(?!\n)")
 
 
 def _tqdm() -> ModuleType | None:
@@ -14,7 +17,8 @@ def _tqdm() -> ModuleType | None:
 
 
 def write_line(text: str, file: Any = None) -> None:
-    """Prints a line without breaking a progress bar."""
+    """Prints a line without breaking a progress bar. A prompt or completion in it can't control the terminal."""
+    text = _CONTROL_CHARACTER.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
     file = file or sys.stdout
     if tqdm := _tqdm():
         tqdm.tqdm.write(text, file=file)

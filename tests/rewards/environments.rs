@@ -197,6 +197,15 @@ fn a_program_reaches_the_policy_and_sees_none_of_the_users_keys() {
     let [stdout, stderr] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
 
+    let unset = "--set=environment.pass_env=['NOT_SET']";
+    let refused = bench.run(&["up", "run.toml", "--set=run.name=game", unset]);
+    assert_eq!(refused.status, Some(1));
+    assert!(
+        refused.stderr.contains("NOT_SET isn't set"),
+        "{}",
+        refused.stderr
+    );
+
     assert!(stdout.contains("reward 1"), "{stdout}{stderr}");
     assert!(stderr.contains("'PATH'"), "{stderr}");
     assert!(!stderr.contains("the-users-key"), "{stderr}");

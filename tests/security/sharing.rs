@@ -70,6 +70,7 @@ data = { source = "rows.jsonl", held_out = 4 }
 command = ["python3", "FOLDER/program.py", "--key=s3cret-7", "https://me:s3cret@game.example"]
 pass_env = ["GRADER_KEY"]
 processes = 2
+max_tokens = 128
 "#;
 
 struct Project {

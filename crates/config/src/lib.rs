@@ -17,6 +17,7 @@
 //! - `resolve`: takes the steps above for any start, and adds what a resumed run or a fork inherits.
 //!   `choices`: who chose each setting.
 //! - `limit`: the limits of time and cost. `live`: the keys that may change in a running job.
+//! - `public`: what others may see of the settings.
 //! - `unset`: keys that `{ unset = true }` returns to their defaults.
 //! - `warnings`: settings that are valid, but have no useful effect. `distillation`: runs without a reward signal.
 //! - `aliases`: the older names of sections and keys. `run_reference`: the syntax `RUN@ADAPTER`.

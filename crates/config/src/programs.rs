@@ -25,6 +25,8 @@ pub fn is_script(path: &Path) -> bool {
 pub enum MissingProgramOrKey {
     #[error("reward.{reward}.key_env: the environment variable {variable} isn't set")]
     Key { reward: usize, variable: String },
+    #[error("environment.pass_env: the environment variable {0} isn't set")]
+    PassedVariable(String),
     #[error("{key}: there is no {file} in {}", searched_folders(.current_folder, .config_folder))]
     Program {
         key: String,
@@ -180,6 +182,10 @@ impl RunConfig {
                     variable: name.clone(),
                 });
             }
+        }
+        let mut passed = self.environment.pass_env.iter();
+        if let Some(name) = passed.find(|name| std::env::var_os(name).is_none()) {
+            return Err(MissingProgramOrKey::PassedVariable(name.clone()));
         }
         let here = std::env::current_dir().unwrap_or_default();
         let config_file = here.join(config_file);

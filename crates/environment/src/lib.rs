@@ -52,10 +52,6 @@ pub enum EnvironmentError {
     Key(#[from] NoRandomSource),
     #[error("can't start the local API server for the environment: {0}")]
     Listen(#[from] ListenError),
-    #[error(
-        "environment.pass_env: the variable {0} isn't set; set it, or remove it from that list"
-    )]
-    UnsetVariable(String),
     #[error(transparent)]
     Program(#[from] ProgramError),
     #[error("internal error: an episode ended without having started")]
@@ -90,7 +86,7 @@ impl Environment {
         calls: mpsc::UnboundedSender<ModelCall>,
     ) -> Result<Self, EnvironmentError> {
         let own = Vec::from_iter(std::env::vars_os());
-        let inherited = variables::inherited(&own, &config.pass_env)?;
+        let inherited = variables::inherited(&own, &config.pass_env);
         let server = Server::start(new_secret()?).await?;
         let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
         let programs = ProgramPool::start(ProgramSpec {

@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 
-use super::{EnvironmentError, model_names::POLICY};
+use super::model_names::POLICY;
 
 /// These say where programs, libraries and certificates are, and how to compute and write text.
 const HARMLESS: &str = "PATH HOME USER LOGNAME SHELL TERM TMPDIR TZ LANG LANGUAGE LC_ALL LC_CTYPE \
@@ -32,14 +32,14 @@ const POLICY_NAMES: [&str; 2] = ["TINA_MODEL", "ANTHROPIC_MODEL"];
 pub(super) fn inherited(
     own: &[(OsString, OsString)],
     named: &[String],
-) -> Result<Vec<(OsString, OsString)>, EnvironmentError> {
+) -> Vec<(OsString, OsString)> {
     let mut variables = own.to_vec();
     variables
         .retain(|(name, value)| is_harmless(&name.to_string_lossy(), &value.to_string_lossy()));
 
     for name in named {
         let Some((_, value)) = own.iter().find(|(known, _)| known == &**name) else {
-            return Err(EnvironmentError::UnsetVariable(name.clone()));
+            continue;
         };
         let mut taken = POLICY_URLS.iter().chain(&POLICY_KEYS).chain(&POLICY_NAMES);
         let name = if name == COMPETING_KEY || taken.any(|taken| taken == name) {
@@ -49,7 +49,7 @@ pub(super) fn inherited(
         };
         variables.push((name.into(), value.clone()));
     }
-    Ok(variables)
+    variables
 }
 
 fn is_harmless(name: &str, value: &str) -> bool {
@@ -101,20 +101,15 @@ mod tests {
         let own = Vec::from_iter(own.map(|(name, value)| (name.into(), value.into())));
         let names = |named: &[&str]| {
             let named = Vec::from_iter(named.iter().map(ToString::to_string));
-            let variables = inherited(&own, &named).map_err(|error| error.to_string())?;
+            let variables = inherited(&own, &named);
             let names = variables.iter().map(|(name, _)| name.to_string_lossy());
-            Ok::<_, String>(Vec::from_iter(names).join(" "))
+            Vec::from_iter(names).join(" ")
         };
 
-        assert_eq!(names(&[]).unwrap(), "PATH http_proxy");
+        assert_eq!(names(&[]), "PATH http_proxy");
         assert_eq!(
-            names(&["DATABASE", "OPENAI_API_KEY", "ANTHROPIC_AUTH_TOKEN"]).unwrap(),
+            names(&["DATABASE", "OPENAI_API_KEY", "ANTHROPIC_AUTH_TOKEN"]),
             "PATH http_proxy DATABASE TINA_ORIGINAL_OPENAI_API_KEY TINA_ORIGINAL_ANTHROPIC_AUTH_TOKEN"
-        );
-        assert!(
-            names(&["MISSING"])
-                .unwrap_err()
-                .contains("MISSING isn't set")
         );
     }
 
