@@ -237,14 +237,8 @@ fn end_shown_everywhere(bench: &Bench, name: &str, exit_status: i32) -> Value {
     let end = json(bench, &["status", name])["end"].take();
     assert_eq!(end["exit_status"], exit_status, "{end}");
     let page = json(bench, &["run", "report", name]);
-    let mut public = end.clone();
-    match end["reason"].as_str().unwrap() {
-        "failed" | "no_signal" => public["message"] = "the reason is in its error.txt".into(),
-        "operator" => public["message"] = "the run was stopped by an operator".into(),
-        _ => {}
-    }
-    for (shown, end) in [(&page, &public), (&list_entry(bench, name), &end)] {
-        assert_eq!((&shown["end"], &shown["state"]), (end, &end["state"]));
+    for shown in [&page, &list_entry(bench, name)] {
+        assert_eq!((&shown["end"], &shown["state"]), (&end, &end["state"]));
     }
 
     let (state, message) = (
@@ -260,7 +254,6 @@ fn end_shown_everywhere(bench: &Bench, name: &str, exit_status: i32) -> Value {
     );
     if end["reason"] != "finished" {
         let note = page["notes"][0].as_str().unwrap();
-        let message = public["message"].as_str().unwrap();
         assert!(note.contains(&message[1..]), "{note}");
     }
     if end["reason"] != "killed" {

@@ -109,7 +109,7 @@ fn a_latest_adapter_that_lags_behind_the_journal_is_used_with_a_warning() {
         .summary();
     let sample = || {
         bench
-            .run(&["sample", "--run", "runs/r", "--max-tokens", "1", "say 3"])
+            .run(&["sample", "runs/r@latest", "--max-tokens", "1", "say 3"])
             .stderr
     };
     assert!(!sample().contains("has trained"));

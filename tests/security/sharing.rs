@@ -3,6 +3,7 @@
 
 use std::{fs, path::Path, process::Command};
 
+use serde_json::Value;
 use tina_test_support::python_or_skip;
 
 use crate::fixtures::{Bench, checkout, judge::Judge, tina};
@@ -147,7 +148,9 @@ impl Project {
         self.run(&format!("run report {run}"));
         self.run(&format!("run trace {run}"));
         assert_lacks(&self.read(&format!("runs/{run}/report.html")), MARKER);
-        assert_lacks(&self.run(&format!("run report {run} --json")), MARKER);
+        let data: Value =
+            serde_json::from_str(&self.run(&format!("run report {run} --json"))).unwrap();
+        assert_lacks(&data["about"].to_string(), MARKER);
 
         self.run(&format!("export {run} --out merged --overwrite"));
         self.run(&format!(

@@ -144,8 +144,7 @@ impl Runs {
     }
 
     /// Shows only the runs' [public view](tina_run::public), with their examples and completions.
-    #[must_use]
-    pub fn for_sharing(self) -> Self {
+    pub(crate) fn for_sharing(self) -> Self {
         let audience = Audience::Public;
         Self { audience, ..self }
     }
@@ -327,12 +326,11 @@ impl Runs {
         let notes = run.notes(end.as_ref(), done, &steps, &evals);
         let turn = notes::transition(&steps, config);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
-        let mut forks = crate::forks::shown_forks(reader)?;
-        let mut changes = tina_run::changes::read(reader, &run.folder)?;
+        let forks = reader.forks()?.into_iter().map(public::fork).collect_vec();
+        let changes = tina_run::changes::read(reader, &run.folder)?;
+        let changes = changes.into_iter().map(public::run_change).collect_vec();
         if self.audience == Audience::Public {
             steps = steps.into_iter().map(public::step).collect();
-            forks = forks.into_iter().map(public::fork).collect();
-            changes = changes.into_iter().map(public::run_change).collect();
         }
         let about = (after == 0).then(
             || json!({"config": run.keys(), "logs": run.logs(), "turn": turn, "forks": forks}),
@@ -538,15 +536,12 @@ impl OpenRun {
         status.run_id == run_id && folder.is_ok_and(|folder| folder == Path::new(&status.run_dir))
     }
 
+    /// Every audience gets the public values, because a reader's token must not reveal API keys.
     fn keys(&self) -> Vec<Value> {
-        let keys = self.config.iter().flat_map(match self.audience {
-            Audience::Operator => RunConfig::keys,
-            Audience::Public => RunConfig::public_keys,
-        });
+        let keys = self.config.iter().flat_map(RunConfig::public_keys);
         keys.map(|key| {
-            let value = key.value_without_paths();
             let name = documented_key(&key.key);
-            json!({"key": key.key, "name": name, "value": value, "default": key.default, "changed": key.changed})
+            json!({"key": key.key, "name": name, "value": key.value, "default": key.default, "changed": key.changed})
         })
         .collect()
     }

@@ -28,6 +28,8 @@ pub(crate) struct ExportPrompt {
     template: Option<QuestionTemplate>,
     is_chat: bool,
     has_tools: bool,
+    /// An environment writes its own prompts, so the examples are tasks, and their tokens are no prompts.
+    are_tasks: bool,
 }
 
 impl ExportPrompt {
@@ -99,6 +101,7 @@ impl ExportPrompt {
             placeholder: examples::placeholder(config),
             template,
             is_chat: config.data.chat,
+            are_tasks: config.has_environment(),
             has_tools: has_tools || config.has_tool_call_reward(),
             examples,
         }
@@ -151,7 +154,7 @@ impl ExportPrompt {
     /// Fails unless the exported template and tokenizer give training's tokens for each example,
     /// whether a client sends the whole prompt or only the question.
     pub(crate) fn check(&self, exported: &TextModel) -> Result<(), ExportError> {
-        if !self.is_chat {
+        if !self.is_chat || self.are_tasks {
             return Ok(());
         }
         for example in &self.examples {

@@ -17,7 +17,7 @@ pub(crate) struct Args {
     /// File to write [default: report.html in the run's folder]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Print the run's data as one JSON object instead of writing a file
+    /// Print the run's data as one JSON object instead of writing a file. Like `tina status`, it has errors and warnings
     #[arg(long)]
     json: bool,
 }
@@ -25,7 +25,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let folder = arguments::run_folder(&args.run);
     if args.json {
-        println!("{}", Runs::open(&folder)?.for_sharing().only()?);
+        println!("{}", Runs::open(&folder)?.only()?);
         return Ok(());
     }
     if !folder.join(JOURNAL_FILE).exists() {
