@@ -145,7 +145,8 @@ def distill(experiment: Experiment, pair: Pair, method: str, loss: Settings, see
 def write_samples(experiment: Experiment, task: Task, count: int, seed: int, path: Path) -> float:
     """Returns the CPU seconds of the server."""
     run = experiment.folder / "runs" / teacher_of(experiment, task).name
-    server = subprocess.Popen([experiment.tina, "serve", run, "--listen", "127.0.0.1:0"], stdout=subprocess.PIPE)
+    command = [experiment.tina, "serve", f"{run}@latest", "--listen", "127.0.0.1:0"]
+    server = subprocess.Popen(command, stdout=subprocess.PIPE)
     try:
         assert server.stdout
         url = server.stdout.readline().split()[0].decode()

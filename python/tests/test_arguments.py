@@ -89,6 +89,7 @@ def test_the_token_is_not_logged():
 def test_trackers_get_no_texts_of_tinas_own_keys():
     args = GRPOConfig(tina={"teacher": {"url": "https://me:secret@example.com", "top_k": 8}})
     assert args.to_dict()["tina"] == {"teacher": {"url": "(omitted)", "top_k": 8}}
+    assert "secret" not in GRPOConfig(output_dir="/secret/out", logging_dir="/secret/logs").to_json_string()
 
 
 def test_the_parser_reads_a_file_and_lets_flags_override_it(tmp_path):

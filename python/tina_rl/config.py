@@ -270,9 +270,11 @@ class TrainingArguments:
         return math.ceil(num_training_steps * (self.warmup_steps or self.warmup_ratio or 0))
 
     def to_dict(self) -> dict[str, Any]:
-        """Returns the arguments as JSON values for trackers, without the Hub's token and the texts in `tina`."""
+        """Returns the arguments as JSON values for trackers, without the Hub's token, directories and the texts in `tina`."""
         values = {item.name: getattr(self, item.name) for item in dataclasses.fields(self)}
         values["hub_token"] = "<HUB_TOKEN>"
+        for name in ("output_dir", "logging_dir"):
+            values[name] = values[name] and os.path.basename(os.path.normpath(values[name]))
         values["tina"] = _without_texts(values["tina"])
         if "token" in (self.model_init_kwargs or {}):
             values["model_init_kwargs"] = {**values["model_init_kwargs"], "token": "<TOKEN>"}

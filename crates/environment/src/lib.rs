@@ -53,6 +53,8 @@ pub enum EnvironmentError {
     #[error("can't start the local API server for the environment: {0}")]
     Listen(#[from] ListenError),
     #[error(transparent)]
+    Variable(#[from] tina_config::MissingProgramOrKey),
+    #[error(transparent)]
     Program(#[from] ProgramError),
     #[error("internal error: an episode ended without having started")]
     NotStarted,
@@ -86,7 +88,8 @@ impl Environment {
         calls: mpsc::UnboundedSender<ModelCall>,
     ) -> Result<Self, EnvironmentError> {
         let own = Vec::from_iter(std::env::vars_os());
-        let inherited = variables::inherited(&own, &config.pass_env);
+        let inherited = variables::inherited(&own, &config.pass_env)?;
+        variables::hide_own();
         let server = Server::start(new_secret()?).await?;
         let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
         let programs = ProgramPool::start(ProgramSpec {

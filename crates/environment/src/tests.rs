@@ -405,6 +405,15 @@ async fn what_is_beyond_the_limits_is_refused_and_the_program_still_gives_its_re
     }
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_variables_of_the_program_s_parent_are_hidden() {
+    use rustix::process::{DumpableBehavior, dumpable_behavior};
+
+    let _fixture = EnvironmentFixture::new().await;
+    assert_eq!(dumpable_behavior(), Ok(DumpableBehavior::NotDumpable));
+}
+
 #[tokio::test]
 async fn the_policy_is_not_trained_in_the_role_of_another_model() {
     if !python_or_skip() {

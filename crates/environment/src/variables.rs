@@ -3,7 +3,9 @@
 
 use std::ffi::OsString;
 
-use super::model_names::POLICY;
+use tina_config::MissingProgramOrKey;
+
+use super::{EnvironmentError, model_names::POLICY};
 
 /// These say where programs, libraries and certificates are, and how to compute and write text.
 const HARMLESS: &str = "PATH HOME USER LOGNAME SHELL TERM TMPDIR TZ LANG LANGUAGE LC_ALL LC_CTYPE \
@@ -32,14 +34,14 @@ const POLICY_NAMES: [&str; 2] = ["TINA_MODEL", "ANTHROPIC_MODEL"];
 pub(super) fn inherited(
     own: &[(OsString, OsString)],
     named: &[String],
-) -> Vec<(OsString, OsString)> {
+) -> Result<Vec<(OsString, OsString)>, EnvironmentError> {
     let mut variables = own.to_vec();
     variables
         .retain(|(name, value)| is_harmless(&name.to_string_lossy(), &value.to_string_lossy()));
 
     for name in named {
         let Some((_, value)) = own.iter().find(|(known, _)| known == &**name) else {
-            continue;
+            return Err(MissingProgramOrKey::PassedVariable(name.clone()).into());
         };
         let mut taken = POLICY_URLS.iter().chain(&POLICY_KEYS).chain(&POLICY_NAMES);
         let name = if name == COMPETING_KEY || taken.any(|taken| taken == name) {
@@ -49,7 +51,19 @@ pub(super) fn inherited(
         };
         variables.push((name.into(), value.clone()));
     }
-    variables
+    Ok(variables)
+}
+
+/// Keeps the user's other processes from reading this one's variables in `/proc`.
+pub(super) fn hide_own() {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+
+        if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
+            tracing::warn!(%error, "the environment can read Tina's variables in /proc");
+        }
+    }
 }
 
 fn is_harmless(name: &str, value: &str) -> bool {
@@ -101,11 +115,12 @@ mod tests {
         let own = Vec::from_iter(own.map(|(name, value)| (name.into(), value.into())));
         let names = |named: &[&str]| {
             let named = Vec::from_iter(named.iter().map(ToString::to_string));
-            let variables = inherited(&own, &named);
+            let variables = inherited(&own, &named).unwrap();
             let names = variables.iter().map(|(name, _)| name.to_string_lossy());
             Vec::from_iter(names).join(" ")
         };
 
+        assert!(inherited(&own, &["UNSET".to_owned()]).is_err());
         assert_eq!(names(&[]), "PATH http_proxy");
         assert_eq!(
             names(&["DATABASE", "OPENAI_API_KEY", "ANTHROPIC_AUTH_TOKEN"]),

@@ -27,7 +27,7 @@ pub(crate) struct ExportPrompt {
     pub(crate) placeholder: ChatExample,
     template: Option<QuestionTemplate>,
     is_chat: bool,
-    has_tools: bool,
+    pub(crate) has_tools: bool,
     /// An environment writes its own prompts, so the examples are tasks, and their tokens are no prompts.
     are_tasks: bool,
 }

@@ -70,3 +70,4 @@ def test_push_to_hub_uploads_the_trained_adapter_and_not_the_run(grpo, hub):
     assert hub["adapter_model.safetensors"] == trained
     assert b'datasets: ["me/rows"]' in hub["README.md"]
     assert not [name for name in hub if "/" in name]
+    assert "tina_provenance.json" not in hub

@@ -32,9 +32,11 @@ def model_card(name: str, base_model: str, method: str, has_lora: bool, dataset:
 def upload(args: TrainingArguments, commit_message: str, token: str | None, revision: str | None) -> Any:
     api = required_import("huggingface_hub", "push_to_hub").HfApi(token=token or args.hub_token)
     name = args.hub_model_id or Path(args.output_dir).resolve().name
-    repository = api.create_repo(name, private=args.hub_private_repo, exist_ok=True)
+    repository = api.create_repo(name, private=args.hub_private_repo is not False, exist_ok=True)
     # The run folders have the tokenized dataset and all completions, which the user didn't ask to publish.
     ignored = [f"{RUNS}/*", "_*"] + ([] if args.hub_strategy == "all_checkpoints" else ["checkpoint-*"])
+    # The prompts' hashes would let anyone test whether a text was in the training set.
+    ignored.append("*tina_provenance.json")
     return api.upload_folder(
         repo_id=repository.repo_id,
         folder_path=args.output_dir,

@@ -12,6 +12,15 @@ from tina_rl._optional import required_import
 from tina_rl.config import TrainingArguments, tracker_names
 from tina_rl.trainer.callbacks import TrainerCallback, TrainerState
 
+# By default, W&B's client uploads this machine's name and paths, the Git remote, and whatever the script prints.
+_PRIVATE_WANDB_SETTINGS = {
+    "x_disable_meta": True,
+    "x_save_requirements": False,
+    "disable_git": True,
+    "save_code": False,
+    "console": "off",
+}
+
 
 def create_trackers(args: TrainingArguments) -> list[Any]:
     trackers = []
@@ -40,7 +49,8 @@ class WandbTracker(TrainerCallback):
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: Any, **kwargs: Any) -> None:
         # The script may have started its own run.
         if self._wandb.run is None:
-            self._wandb.init(project=os.environ.get("WANDB_PROJECT", args.project), name=args.run_name)
+            project = os.environ.get("WANDB_PROJECT", args.project)
+            self._wandb.init(project=project, name=args.run_name, settings=_PRIVATE_WANDB_SETTINGS)
         self._wandb.config.update(args.to_dict(), allow_val_change=True)
         self._wandb.define_metric("train/global_step")
         self._wandb.define_metric("*", step_metric="train/global_step", step_sync=True)

@@ -119,7 +119,8 @@ def push_to_hub_merged(
     api = required_import("huggingface_hub", "push_to_hub_merged").HfApi(token=token or None)
     with tempfile.TemporaryDirectory() as folder:
         save_pretrained_merged(model, folder, tokenizer, save_method)
-        api.upload_folder(repo_id=api.create_repo(repo_id, private=private, exist_ok=True).repo_id, folder_path=folder)
+        repository = api.create_repo(repo_id, private=private is not False, exist_ok=True)
+        api.upload_folder(repo_id=repository.repo_id, folder_path=folder)
 
 
 @contextlib.contextmanager

@@ -53,6 +53,12 @@ impl ModelCard<'_> {
                 added.join(" and ")
             ));
         }
+        if self.prompt.has_tools && carried.tools.is_empty() {
+            remarks.push(
+                "Each training example had its own tools, so send yours with every request."
+                    .to_owned(),
+            );
+        }
         if self.has_template && carried.drops_history {
             remarks.push(
                 "The model was trained on single questions, so the template leaves out a chat's earlier turns."
