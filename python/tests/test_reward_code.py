@@ -8,12 +8,12 @@ import pytest
 from tina_rl.trainer.reward_code import code_digest
 
 SCRIPT = """
-import functools, re
+import argparse, functools, pathlib, re
 import rules
 LIMIT = 1
 WORDS = {"a": 2}
 PATTERN = re.compile("three")
-STEPS = 100
+ARGS = argparse.Namespace(steps=100, cutoff=12, rubric=pathlib.Path("rubric"))
 calls = []
 
 @functools.cache
@@ -35,7 +35,7 @@ def make(offset):
     def reward(completions, bonus, **columns):
         import lazy
         calls.append(completions)
-        return [LIMIT, WORDS, PATTERN, helper(""), GRADER(""), offset, bonus, rules.VALUE, lazy.VALUE]
+        return [ARGS.cutoff, ARGS.rubric, LIMIT, WORDS, PATTERN, helper(""), GRADER(""), offset, bonus, rules.VALUE, lazy.VALUE]
     return reward
 
 reward = functools.partial(make(7), bonus=8)
@@ -57,7 +57,7 @@ def load(tmp_path, monkeypatch):
     return load
 
 
-@pytest.mark.parametrize("old", ["IT = 1", ": 2", "hree", "+ 4", "+ 5", "(6", "(7", "=8", "= 9", "= 10", "= 11"])
+@pytest.mark.parametrize("old", ["IT = 1", ": 2", "hree", "+ 4", "+ 5", "(6", "(7", "=8", "= 9", "= 10", "= 11", "=12", '"rubric'])
 def test_an_edit_to_what_a_function_uses_changes_its_digest(load, old):
     assert code_digest(load()) != code_digest(load(old, old + "0"))
 
@@ -67,7 +67,7 @@ def test_calls_and_other_settings_leave_the_digest_as_it_is(load):
     digest = code_digest(reward)
     reward(["text"])
     assert code_digest(reward) == digest
-    assert code_digest(load("STEPS = 100", "STEPS = 200")) == digest
+    assert code_digest(load("steps=100", "steps=200")) == digest
 
 
 def test_self_imitation_forgets_the_successes_of_an_edited_reward(grpo, tmp_path):
@@ -87,3 +87,19 @@ def test_self_imitation_forgets_the_successes_of_an_edited_reward(grpo, tmp_path
 
     assert imitated("same", 2, 2)
     assert not imitated("edited", 2, 3)
+
+
+@pytest.mark.parametrize(("resumed_scale", "best_step"), [(100, 1), (1, 3)])
+def test_an_edited_reward_chooses_its_own_best_checkpoint(grpo, resumed_scale, best_step):
+    def build(scale, steps):
+        def reward(completions, trainer_state, **columns):
+            return [scale / (1 + trainer_state.global_step) for _ in completions]
+
+        held_out = {"eval_dataset": [{"prompt": "say 9"}]}
+        best = {"eval_strategy": "steps", "eval_steps": 1, "save_steps": 1, "load_best_model_at_end": True}
+        return grpo(reward, trainer=held_out, max_steps=steps, metric_for_best_model="reward", **best)
+
+    build(100, 2).train()
+    resumed = build(resumed_scale, 4)
+    resumed.train(resume_from_checkpoint=True)
+    assert resumed.state.best_global_step == best_step

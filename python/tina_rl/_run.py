@@ -94,6 +94,7 @@ class Run:
         command += [f"--reward-digest={digest}" for digest in options.reward_digests]
         # This is the number of finished steps.
         self.step = 0
+        self.reward_digests = list(options.reward_digests)
         self._options = options
         self._has_ended = False
         # These events arrived while another kind was awaited, and are handled next.

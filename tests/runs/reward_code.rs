@@ -252,8 +252,10 @@ fn commands_in_another_project_use_the_runs_own_programs() {
         in_other("run rescore ../runs/r")["first_affected_step"],
         Value::Null
     );
-    let given = in_other("run rescore ../runs/r --set reward.0.path=fixed.py");
-    assert_eq!(given["steps"][0]["reward_after"], 1.5);
+    for name in ["reward.py", "fixed.py"] {
+        let given = in_other(&format!("run rescore ../runs/r --set reward.0.path={name}"));
+        assert_eq!(given["steps"][0]["reward_after"], 1.5, "{name}");
+    }
     in_other("up ../runs/r/config.toml --resume");
     assert_eq!(counted_evaluations(&bench), [0, 1, 2, 3, 4]);
 
@@ -338,7 +340,12 @@ fn slow_a_student_keeps_the_teacher_that_latest_was_at_its_start() {
     teach("--stop-after 1");
     let student = format!("{PYTHON} --set teacher.adapter=runs/teacher@latest");
     up(&bench, "undisturbed", &student).finish().summary();
-    up(&bench, "resumed", &format!("{student} --stop-after 2"))
+    fs::create_dir(bench.path("store")).unwrap();
+    let stored = format!(
+        "{student} --set run.store={}",
+        bench.path("store").display()
+    );
+    up(&bench, "resumed", &format!("{stored} --stop-after 2"))
         .finish()
         .summary();
 
@@ -346,7 +353,8 @@ fn slow_a_student_keeps_the_teacher_that_latest_was_at_its_start() {
     teach("--resume");
     run.kill("learner");
     finish(&bench, run);
-    up(&bench, "resumed", &format!("{student} --resume"))
+    fs::remove_dir_all(bench.path("runs/resumed")).unwrap();
+    up(&bench, "resumed", &format!("{stored} --resume"))
         .finish()
         .summary();
     up(&bench, "later", &student).finish().summary();

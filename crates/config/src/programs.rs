@@ -80,6 +80,22 @@ pub(super) fn find_files(command: &mut [String], folder: &Path) {
     }
 }
 
+/// Does nothing unless the word names a file in the current folder.
+fn make_absolute(word: &mut String) {
+    if looks_like_path(word)
+        && let Ok(path) = std::path::absolute(&*word)
+        && path.is_file()
+    {
+        *word = path.display().to_string();
+    }
+}
+
+/// Whether two dotted keys are the same, or one lies within the other.
+fn overlap(one: &str, other: &str) -> bool {
+    let mut parts = one.split('.').zip(other.split('.'));
+    parts.all(|(one, other)| one == other)
+}
+
 fn looks_like_path(word: &str) -> bool {
     word.contains('/') || Path::new(word).extension().is_some()
 }
@@ -118,25 +134,40 @@ impl RunConfig {
                 }
                 count += 1;
             }
+            // The module of `python -m` may as well be installed.
+            let module = command.iter().skip_while(|word| *word != "-m").nth(1);
+            if let Some(top) = module.and_then(|name| name.split('.').next()) {
+                let path = folder.join(top);
+                count += usize::from(path.is_dir() || path.with_extension("py").is_file());
+            }
         }
         Some(count)
     }
 
-    /// Makes the programs run in `folder`, as those of the config `stored` did. A file that `stored`
-    /// doesn't name has been given by the user just now, in the current folder.
-    pub fn run_programs_in(&mut self, folder: PathBuf, stored: &Self) {
+    /// Makes the programs run in `folder`, as those of the config `stored` did. A file that `sets` give,
+    /// or that `stored` doesn't name, has been given by the user just now, in the current folder.
+    pub fn run_programs_in(&mut self, folder: PathBuf, stored: &Self, sets: &[String]) {
+        for (key, command) in commands(self) {
+            let mut overridden = sets.iter().filter_map(|set| set.split_once('='));
+            if overridden.any(|(set, _)| overlap(set.trim(), &key)) {
+                for word in command {
+                    make_absolute(word);
+                }
+            }
+        }
+
         let mut stored = stored.clone();
         let known = commands(&mut stored).flat_map(|(_, command)| command.to_vec());
         let known: Vec<String> = known.collect();
         for word in commands(self).flat_map(|(_, command)| command) {
-            if known.contains(word) || !looks_like_path(word) || !Path::new(word).is_file() {
+            if known.contains(word) || !looks_like_path(word) {
                 continue;
             }
             // The run may have found this file next to its config.
-            let found = known.iter().find(|path| Path::new(path).ends_with(&*word));
-            let absolute = std::path::absolute(&*word).map(|path| path.display().to_string());
-            if let Some(path) = found.cloned().or(absolute.ok()) {
-                *word = path;
+            let mut absolute = known.iter().filter(|path| Path::new(path).is_absolute());
+            match absolute.find(|path| Path::new(path).ends_with(&*word)) {
+                Some(path) => word.clone_from(path),
+                None => make_absolute(word),
             }
         }
         self.working_folder = folder;

@@ -99,7 +99,8 @@ fn follow_working_folder(path: &Path, run_dir: &Path, stored: &RunConfig, config
             .canonicalize()
             .is_ok_and(|path| path.starts_with(&folder))
     {
-        config.run_programs_in(folder, stored);
+        // A resume repeats the overrides of the start, which meant that folder.
+        config.run_programs_in(folder, stored, &[]);
     }
 }
 

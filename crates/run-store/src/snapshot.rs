@@ -6,7 +6,8 @@ use tina_run::{
     atomic::{link_or_copy, remove_folder},
     folder::{
         ADAPTERS, CHAT_TEMPLATE_FILE, CHECKPOINTS, CONFIG_FILE, DATASET_SUMMARY_FILE,
-        EXAMPLES_FILE, FolderError, JOURNAL_FILE, PASS_RATES, TENSORBOARD, TOKENIZER_FILE,
+        EXAMPLES_FILE, FolderError, JOURNAL_FILE, PASS_RATES, TEACHER_ADAPTER, TENSORBOARD,
+        TOKENIZER_FILE,
     },
     journal,
 };
@@ -26,7 +27,13 @@ pub(crate) fn take_snapshot(folder: &Path, stage: &Path) -> Result<u64, RunStore
 fn link_run_files(folder: &Path, stage: &Path) -> io::Result<()> {
     remove_folder(stage)?;
     fs::create_dir(stage)?;
-    for part in [CHECKPOINTS, ADAPTERS, TENSORBOARD, PASS_RATES] {
+    for part in [
+        CHECKPOINTS,
+        ADAPTERS,
+        TENSORBOARD,
+        PASS_RATES,
+        TEACHER_ADAPTER,
+    ] {
         link_all(&folder.join(part), &stage.join(part))?;
     }
     corrections::add_to_snapshot(folder, stage)?;

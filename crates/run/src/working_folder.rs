@@ -3,7 +3,7 @@
 
 use std::{
     env, fs,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
@@ -43,10 +43,9 @@ pub fn find(run_dir: &Path, stored: &RunConfig) -> Option<PathBuf> {
     }
     let text = fs::read_to_string(run_dir.join(WORKING_FOLDER_FILE)).unwrap_or_default();
     let record: Option<Record> = serde_json::from_str(&text).ok();
-    // Without a record, the run is expected at the default place, `runs/NAME`.
     let depth = match &record {
         Some(record) => record.depth(),
-        None => Some(2),
+        None => unrecorded_depth(stored),
     };
 
     // A project that was moved or copied along with its runs has its own programs.
@@ -62,10 +61,66 @@ pub fn find(run_dir: &Path, stored: &RunConfig) -> Option<PathBuf> {
     (current.ok().as_ref() != Some(&folder)).then_some(folder)
 }
 
+/// Earlier releases recorded no folder, but a `run.dir` such as `runs` tells the way back to it. With any other,
+/// the current folder is the best guess, if it has the programs.
+fn unrecorded_depth(stored: &RunConfig) -> Option<usize> {
+    let run_dir = stored.run_dir();
+    let is_name = |part| matches!(part, Component::Normal(_));
+    if run_dir.components().all(is_name) {
+        return Some(run_dir.components().count());
+    }
+    let has_programs = stored.relative_programs_in(Path::new("")).is_some();
+    (!has_programs).then_some(2)
+}
+
 impl Record {
     /// Returns how far below the working folder the run was.
     fn depth(&self) -> Option<usize> {
         let inner = self.run_folder.strip_prefix(&self.working_folder).ok()?;
         Some(inner.components().count())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(keys: &str) -> RunConfig {
+        let text = format!("run.name = 'r'\nmodel.source = 'hf:a/b'\n{keys}");
+        RunConfig::from_toml(&text).unwrap()
+    }
+
+    #[test]
+    fn a_copy_of_a_project_runs_its_own_module() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path().canonicalize().unwrap();
+        let [original, copy] = ["original", "copy"].map(|name| root.join(name));
+        let record = Record {
+            working_folder: original.clone(),
+            run_folder: original.join("runs/r"),
+        };
+        let run_dir = copy.join("runs/r");
+        fs::create_dir_all(&run_dir).unwrap();
+        fs::create_dir_all(&original).unwrap();
+        let json = serde_json::to_string(&record).unwrap();
+        fs::write(run_dir.join(WORKING_FOLDER_FILE), json).unwrap();
+
+        let stored = config("environment.command = ['python3', '-m', 'game']");
+        assert_eq!(find(&run_dir, &stored), Some(original));
+        fs::write(copy.join("game.py"), "").unwrap();
+        assert_eq!(find(&run_dir, &stored), Some(copy));
+    }
+
+    #[test]
+    fn without_a_record_run_dir_leads_back_to_the_working_folder() {
+        // Tests are started in this crate's folder, which has a `src/lib.rs`.
+        let depth = |dir: &str, file: &str| {
+            let keys = format!("run.dir = '{dir}'\nalgorithm.advantage_path = '{file}'");
+            unrecorded_depth(&config(&keys))
+        };
+        assert_eq!(depth("runs", "src/lib.rs"), Some(2));
+        assert_eq!(depth("out/runs", "src/lib.rs"), Some(3));
+        assert_eq!(depth("../runs", "src/lib.rs"), None);
+        assert_eq!(depth("../runs", "missing.py"), Some(2));
     }
 }

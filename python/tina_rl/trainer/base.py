@@ -149,7 +149,7 @@ class Trainer(abc.ABC):
         earlier = None
         if resume_from_checkpoint:
             run_dir = checkpoints.run_dir_to_resume(output_dir, resume_from_checkpoint)
-            earlier = _earlier_state(run_dir, resume_from_checkpoint)
+            earlier = _earlier_checkpoint(run_dir, resume_from_checkpoint)
         else:
             run_dir = checkpoints.new_run_dir(output_dir)
         self.run_dir = run_dir
@@ -168,7 +168,7 @@ class Trainer(abc.ABC):
             try:
                 # A reward function may call the model object, which must then be up to date.
                 with self.policy.before_forward(self._sync_adapter):
-                    metrics = self._loop.train(earlier)
+                    metrics = self._loop.train(_restore_state(earlier, run.reward_digests) if earlier else None)
             finally:
                 self._loop = None
         self.log(metrics)
@@ -375,10 +375,18 @@ class Trainer(abc.ABC):
         return averages
 
 
-def _earlier_state(run_dir: Path, checkpoint: bool | str | Path) -> TrainerState | None:
+def _earlier_checkpoint(run_dir: Path, checkpoint: bool | str | Path) -> Path | None:
     candidates = checkpoints.list_checkpoints(run_dir)[-1:] + [Path(str(checkpoint))]
-    files = (folder / checkpoints.STATE_FILE for folder in candidates)
-    return next((TrainerState.load_from_json(file) for file in files if file.is_file()), None)
+    return next((folder for folder in candidates if (folder / checkpoints.STATE_FILE).is_file()), None)
+
+
+def _restore_state(checkpoint: Path, reward_digests: list[str]) -> TrainerState:
+    state = TrainerState.load_from_json(checkpoint / checkpoints.STATE_FILE)
+    rewards = checkpoint / checkpoints.REWARDS_FILE
+    if state.best_metric is not None and rewards.is_file() and rewards.read_text("utf-8").split() != reward_digests:
+        notify("a reward function has changed, so the best checkpoint is chosen among those from here on")
+        state.best_metric = state.best_global_step = state.best_model_checkpoint = None
+    return state
 
 
 def _set_seed(seed: int) -> None:

@@ -20,6 +20,8 @@ from tina_rl._binary import UnsupportedError
 
 RUNS = "tina-runs"
 STATE_FILE = "trainer_state.json"
+# This has the digests of the reward functions that have chosen the best checkpoint.
+REWARDS_FILE = "tina_rewards.txt"
 MERGED_ADAPTER = "tina-adapter"
 _RUN_NAME_FILE = "tina_run.txt"
 

@@ -214,6 +214,8 @@ class TrainingLoop:
         if not trainer.policy.has_lora:
             trainer.policy.save_adapter(checkpoint / checkpoints.MERGED_ADAPTER)
         state.save_to_json(checkpoint / checkpoints.STATE_FILE)
+        if self.run.reward_digests:
+            (checkpoint / checkpoints.REWARDS_FILE).write_text("\n".join(self.run.reward_digests), encoding="utf-8")
         checkpoints.rotate_checkpoints(self._run_dir, self._args.save_total_limit, state.best_model_checkpoint)
         self._saved_step = self.run.step
         return True

@@ -6,6 +6,7 @@ and doesn't hash the script.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import dis
 import functools
@@ -17,8 +18,8 @@ import sys
 import sysconfig
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
-from pathlib import Path
-from types import CodeType, FunctionType, MethodType, ModuleType
+from pathlib import Path, PurePath
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 _SCALARS = (str, bytes, int, float, complex, type(None))
@@ -32,7 +33,7 @@ _MAX_OBJECT_DEPTH = 2
 def code_digest(function: Any) -> str:
     """Hashes the function's source, the constants and functions that it uses, and the user's modules among them."""
     digest = hashlib.sha256()
-    for part in _Description().of(function, 0):
+    for part in _Description().of_reward(function):
         digest.update(part.encode(errors="replace") + b"\0")
     return digest.hexdigest()
 
@@ -48,6 +49,10 @@ def _is_users(file: str | None) -> bool:
 
 def _is_users_class(kind: type) -> bool:
     return kind.__module__ == "__main__" or _is_users(getattr(sys.modules.get(kind.__module__), "__file__", None))
+
+
+def _is_users_object(value: Any) -> bool:
+    return isinstance(value, (argparse.Namespace, SimpleNamespace)) or _is_users_class(type(value))
 
 
 def _code_objects(code: CodeType) -> Iterator[CodeType]:
@@ -82,10 +87,21 @@ class _Description:
         # The values keep the objects alive, so that no id is reused.
         self._seen: dict[int, Any] = {}
         self._files: set[str] = set()
+        self._objects: list[tuple[Any, int]] = []
+        # These are the attributes that the code may read.
+        self._names: set[str] = set()
+
+    def of_reward(self, function: Any) -> Iterator[str]:
+        """Objects come last, because of the script's arguments only those count that the code names."""
+        yield from self.of(function, 0)
+        while self._objects:
+            yield from self._of_attributes(*self._objects.pop(0))
 
     def of(self, value: Any, depth: int) -> Iterator[str]:
         if isinstance(value, _SCALARS):
             yield repr(value)
+        elif isinstance(value, PurePath):
+            yield str(value)
         elif isinstance(value, re.Pattern):
             yield repr((value.pattern, value.flags))
         elif id(value) not in self._seen:
@@ -112,18 +128,20 @@ class _Description:
             for kind in filter(_is_users_class, value.__mro__):
                 members = [one for name, one in vars(kind).items() if callable(one) or not name.startswith("__")]
                 yield from self.of(members, depth)
-        elif _is_users_class(type(value)) and depth < _MAX_OBJECT_DEPTH:
-            yield from self._of_object(value, depth + 1)
+        elif type(value).__module__ == "numpy" and hasattr(value, "tolist"):
+            yield repr(value.tolist())
+        elif _is_users_object(value) and depth < _MAX_OBJECT_DEPTH:
+            self._objects.append((value, depth + 1))
+            yield from self.of(type(value), depth + 1)
         else:
             # This is set by decorators such as `functools.cache`.
             yield from self.of(inspect.getattr_static(value, "__wrapped__", None), depth)
 
-    def _of_object(self, value: Any, depth: int) -> Iterator[str]:
-        yield from self.of(type(value), depth)
+    def _of_attributes(self, value: Any, depth: int) -> Iterator[str]:
         methods = [one for kind in filter(_is_users_class, type(value).__mro__) for one in vars(kind).values()]
         text = "".join(_source(method) for method in methods if isinstance(method, FunctionType))
         for name, attribute in list(getattr(value, "__dict__", {}).items()):
-            if not re.search(rf"\.{re.escape(name)}{_CHANGE}", text):
+            if name in self._names and not re.search(rf"\.{re.escape(name)}{_CHANGE}", text):
                 yield from self.of((name, attribute), depth)
 
     def _of_function(self, function: FunctionType, depth: int) -> Iterator[str]:
@@ -139,6 +157,9 @@ class _Description:
             yield function.__qualname__
         else:
             yield source
+            # The methods that `dataclass` generates name every field.
+            if code.co_filename != "<string>" or code.co_name not in vars(object):
+                self._names.update(re.findall(r"\w+", source))
             yield from self._of_imports(source, code.co_filename)
             for one in (one for inner in _code_objects(code) for one in dis.get_instructions(inner)):
                 if one.opname == "LOAD_GLOBAL" and one.argval in function.__globals__:

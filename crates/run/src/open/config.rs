@@ -47,14 +47,18 @@ pub fn load_stored_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, 
     })?;
     let name = path.display().to_string();
     let config = parse_config(&migrate_stored(&text), &name, run_dir, sets)?;
-    Ok(located_in(run_dir, config, &[]))
+    Ok(with_own_programs(
+        run_dir,
+        located_in(run_dir, config, &[]),
+        sets,
+    ))
 }
 
 /// If `path` is the config in a run's folder, makes `config` name that folder. Otherwise resuming or
 /// overwriting a copy would change the original. `sets` may still name another run.
 pub fn follow_moved_run(path: &Path, config: RunConfig, sets: &[String]) -> RunConfig {
     match owning_run(path) {
-        Some(run_dir) => located_in(&run_dir, config, sets),
+        Some(run_dir) => with_own_programs(&run_dir, located_in(&run_dir, config, sets), sets),
         None => config,
     }
 }
@@ -76,12 +80,16 @@ fn located_in(run_dir: &Path, mut config: RunConfig, sets: &[String]) -> RunConf
             config.run.name = name.to_string_lossy().into_owned();
         }
     }
+    config
+}
+
+fn with_own_programs(run_dir: &Path, mut config: RunConfig, sets: &[String]) -> RunConfig {
     if config.has_programs()
         && let Ok(text) = fs::read_to_string(run_dir.join(CONFIG_FILE))
         && let Ok(stored) = RunConfig::from_toml(&migrate_stored(&text))
         && let Some(folder) = working_folder::find(run_dir, &stored)
     {
-        config.run_programs_in(folder, &stored);
+        config.run_programs_in(folder, &stored, sets);
     }
     config
 }

@@ -88,7 +88,7 @@ fn has_changed(file: &CodeFile) -> bool {
 fn warning(file: &CodeFile) -> String {
     // Tina loads Python functions itself, but can't control what a command reads.
     let effect = if file.key.ends_with("command") {
-        "Its processes keep their code, and none is restarted. To use the new code"
+        "Its processes aren't restarted, but get the new code if they first import it from now on. To have one version"
     } else {
         "The run keeps the code that it has loaded. To use the new code"
     };
