@@ -1,7 +1,11 @@
 //! Compares a model that is loaded on a GPU with the same model on the CPU. This finds what the
 //! miniature can't, such as errors that need large matrices or the real weights.
 
-use std::{thread, time::Duration};
+use std::{
+    fs::{self, File},
+    thread,
+    time::Duration,
+};
 
 use tina_model_files::{Dtype, ModelError, OpenedModel, Result};
 use tracing::info;
@@ -42,6 +46,9 @@ pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dty
         ));
         return Ok(());
     }
+    // Processes that all see room for one copy would otherwise exhaust the memory together.
+    let is_tight = cpu_available().is_some_and(|available| available < host_bytes);
+    let _turn = is_tight.then(wait_for_turn);
     wait_for_memory(copy_bytes, cpu_available, POLL_INTERVAL)?;
 
     let mut tokens = model.text.tokenizer.encode_document(TEXT)?;
@@ -59,6 +66,15 @@ pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dty
         on_gpu.add_warning(warning);
     }
     Ok(())
+}
+
+/// Returns a lock that one of this user's processes holds at a time, or `None` without a cache folder.
+fn wait_for_turn() -> Option<File> {
+    let folder = tina_base::cache_folder().ok()?;
+    fs::create_dir_all(&folder).ok()?;
+    let file = File::create(folder.join("cpu-comparison.lock")).ok()?;
+    file.lock().ok()?;
+    Some(file)
 }
 
 /// Fails if other programs keep holding the memory. Skipping the comparison instead would make it a

@@ -172,8 +172,8 @@ impl Scheduler {
         }
     }
 
-    /// Ends the run. The workers that sampled the batch also sampled the other open steps and the newest
-    /// evaluation, so a resumed run repeats all of those.
+    /// Ends the run. The workers that sampled the batch also sampled the other open steps, and the newest
+    /// evaluation if their plan has one at that step. A resumed run repeats all of those.
     pub(super) fn batch_refused(&mut self, stream: StreamId, refused: &v1::BatchRefused) {
         if self.learner_lives(stream).is_none() {
             return;
@@ -184,7 +184,12 @@ impl Scheduler {
         if let Some(&newest) = self.done.versions.last()
             && *step > newest.step
         {
-            self.discard_work_since(newest);
+            if self.done.eval_is_planned(&self.plan) {
+                self.discard_work_since(newest);
+            } else {
+                self.drop_open_rounds();
+                self.out.push(Command::DiscardOpenSteps(newest.step));
+            }
         }
         self.fail(format!(
             "the learner refused the batch of step {step}: {error}"
@@ -330,18 +335,22 @@ impl Scheduler {
 
     /// Makes `version` the newest one, and discards its evaluation and all open steps.
     fn discard_work_since(&mut self, version: Version) {
-        if !self.rounds.open.is_empty() {
-            self.cancel_all();
-        }
+        self.drop_open_rounds();
         self.done.versions.truncate(version.step as usize);
         self.done.versions.push(version);
         self.done.evals.retain(|&step| step < version.step);
+        self.out.push(Command::Rollback(version));
+    }
+
+    fn drop_open_rounds(&mut self) {
+        if !self.rounds.open.is_empty() {
+            self.cancel_all();
+        }
         self.rounds.open.clear();
         self.rounds.restored.clear();
         self.rounds.early.clear();
         self.batch = None;
         self.timeline.is_ranking = false;
-        self.out.push(Command::Rollback(version));
     }
 
     /// Makes `version` the policy version that workers sample with. `probe` holds the learner's

@@ -64,6 +64,11 @@ impl History {
 
     /// Whether a held-out evaluation of the newest version has to come before the next step.
     pub(super) fn eval_is_due(&self, plan: &SchedulerPlan) -> bool {
+        self.eval_is_planned(plan) && !self.evals.contains(&self.steps())
+    }
+
+    /// Whether the plan evaluates the newest version, be that done already or not.
+    pub(super) fn eval_is_planned(&self, plan: &SchedulerPlan) -> bool {
         let done = self.steps();
         let due = (done == 0 && plan.eval_before)
             || plan.eval_after_sft == Some(done)
@@ -73,7 +78,7 @@ impl History {
                 && done > 0
                 && done < plan.steps
                 && done.is_multiple_of(plan.eval_every));
-        plan.eval_examples > 0 && due && !self.evals.contains(&done)
+        plan.eval_examples > 0 && due
     }
 }
 

@@ -290,6 +290,8 @@ pub enum Command {
     /// Replace the newest policy version, and cancel and discard all work after it. The learner has refused
     /// the next batch, or has repeated that version's step and got a different adapter.
     Rollback(Version),
+    /// Discard the completions of the steps after this one, because the learner has refused them.
+    DiscardOpenSteps(u64),
     Scaling(ScalingCommand),
     /// Log a join or departure of a worker or the learner, and show it to the user.
     Announce(String),

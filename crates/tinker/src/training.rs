@@ -91,8 +91,11 @@ impl TrainingRun {
     }
 
     fn from_trainer(trainer: Result<Trainer, TrainError>) -> Result<Self, HttpError> {
+        let mut trainer = trainer.map_err(explain)?;
+        // A server has many models, whose idle states would fill the GPU.
+        trainer.options.offload_optimizer = true;
         Ok(Self {
-            trainer: trainer.map_err(explain)?,
+            trainer,
             stats: LossStats::default(),
         })
     }

@@ -43,6 +43,8 @@ pub struct TrainerOptions {
     pub grammars: Option<Arc<GrammarCompiler>>,
     /// Pauses a rollout worker in this process while micro-batches run on their device.
     pub updates: Updates,
+    /// Keeps the optimizer's state on the host, even if the GPU has room for it.
+    pub offload_optimizer: bool,
 }
 
 impl Default for TrainerOptions {
@@ -56,6 +58,7 @@ impl Default for TrainerOptions {
             ranks: None,
             grammars: None,
             updates: Updates::default(),
+            offload_optimizer: false,
         }
     }
 }
@@ -320,6 +323,7 @@ impl Trainer {
 
         let update = Update {
             optimizer: optimizer.into(),
+            offload: self.options.offload_optimizer,
             adapter: &self.weights.adapter,
             moments: &self.weights.moments,
         };

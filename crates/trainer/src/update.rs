@@ -53,6 +53,7 @@ pub(crate) struct Updated {
 /// An optimizer step, with the state before it.
 pub(crate) struct Update<'a> {
     pub(crate) optimizer: Optimizer,
+    pub(crate) offload: bool,
     pub(crate) adapter: &'a Adapter,
     pub(crate) moments: &'a StoredMoments,
 }
@@ -70,6 +71,7 @@ impl Update<'_> {
         // The norm always comes from the GPU, so that free memory can't change its rounding.
         let norm = finite(gradient.norm()?)?;
         if let Optimizer::AdamW(adamw) = &self.optimizer
+            && !self.offload
             && gradient.has_room_for_moments()
         {
             match self.on_gpu(adamw, &gradient, norm) {

@@ -75,6 +75,10 @@ impl EventLoop {
             Command::RecordStep(done) => self.record_step(*done),
             Command::RecordEval(done) => self.start_statistics(*done),
             Command::Rollback(version) => self.roll_back(version),
+            Command::DiscardOpenSteps(step) => {
+                self.cancel_rounds_from(RoundId::train(step + 1));
+                self.write(JournalWrite::DiscardOpenSteps(step));
+            }
             Command::Scaling(command) => self.execute_scaling(command),
             Command::Announce(text) => self.reporter.announce(text),
             Command::Warn(text) => self.reporter.warn(text),

@@ -11,8 +11,9 @@ use super::{
 };
 
 /// On a network file system a commit waits for all readers. A fork reads for as long as it takes to copy
-/// the journal, which must delay its parent, but not end it.
-const SHARED_PATIENCE: Duration = Duration::from_hours(6);
+/// the journal, which must delay its parent, but not end it. The GPUs are paid meanwhile, so a reader that
+/// is suspended mustn't hold the run for long.
+const SHARED_PATIENCE: Duration = Duration::from_mins(10);
 const LOCAL_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A journal that is open for writing.
@@ -173,7 +174,7 @@ mod tests {
         drop(JournalWriter::create(&path, "run-1", "", "").unwrap());
         let mut writer = JournalWriter::connect(&path, true).unwrap();
         let milliseconds: u32 = writer.value("PRAGMA busy_timeout").unwrap();
-        assert!(milliseconds >= 3_600_000, "{milliseconds}");
+        assert_eq!(milliseconds, 600_000);
 
         let reader = JournalReader::open(&path).unwrap().unwrap();
         let write = [JournalWrite::ProgramDigests("new".to_owned())];

@@ -317,6 +317,7 @@ impl Simulation {
                 self.give_up_episodes();
                 self.write(Write::Rollback(version));
             }
+            Command::DiscardOpenSteps(_) => panic!("the simulated learner refuses no batch"),
             Command::Announce(_) | Command::Warn(_) | Command::Refuse(..) => {}
             Command::End => {
                 assert_eq!(self.scheduler.end_reason(), Some(&EndReason::Finished));

@@ -78,6 +78,39 @@ fn a_batch_that_the_learner_refuses_ends_the_run_with_its_reason() {
 }
 
 #[test]
+fn a_refused_batch_takes_only_an_evaluation_with_it_that_a_resume_repeats() {
+    // The run once ended at step 3, with an evaluation, and has been extended.
+    for (eval_every, is_repeated) in [(2, false), (3, true)] {
+        let restored = RestoredState {
+            versions: (0..=3).map(version).collect(),
+            evals: vec![3],
+            model_digest: Some(MODEL.into()),
+            ..RestoredState::default()
+        };
+        let extended = SchedulerPlan {
+            steps: 8,
+            eval_every,
+            eval_examples: 2,
+            ..plan()
+        };
+        let mut fixture = SchedulerFixture::new(plan());
+        fixture.scheduler = Scheduler::new(extended, restored);
+        fixture.learner_joins_with(v1::LearnerReady {
+            version: Some(version(3).into()),
+            ..Default::default()
+        });
+
+        let error = "the sampler is wrong".to_owned();
+        let refused = Event::BatchRefused(LEARNER, v1::BatchRefused { step: 4, error });
+        let commands = fixture.send(refused);
+        let is_rollback = |command: &Command| matches!(command, Command::Rollback(_));
+        let is_discard = |command: &Command| matches!(command, Command::DiscardOpenSteps(3));
+        assert_eq!(commands.iter().any(is_rollback), is_repeated);
+        assert_eq!(commands.iter().any(is_discard), !is_repeated);
+    }
+}
+
+#[test]
 fn a_second_learner_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew() {
     let mut fixture = SchedulerFixture::new(plan());
     let mut closed = |stream: StreamId, process: &str, peer: &str| {

@@ -47,6 +47,7 @@ impl Updated {
     fn next(&self) -> Update<'_> {
         Update {
             optimizer: Optimizer::AdamW(ADAMW),
+            offload: false,
             adapter: &self.adapter,
             moments: &self.moments,
         }
@@ -150,6 +151,13 @@ fn the_host_takes_over_a_step_that_lacks_memory() -> Result<(), String> {
         let decoder = decoder("phi3");
         let first = start(&decoder, 4).step(&decoder, 1.0);
         let expected = first.step(&decoder, 2.0);
+
+        let offloaded = Update {
+            offload: true,
+            ..first.next()
+        };
+        let second = offloaded.apply(gradients(&decoder, &first.adapter, 2.0), decoder.config());
+        assert!(!second.unwrap().is_on_gpu());
 
         // The first allocation is the norm's, and the next four are the new state.
         for successes in 1..5 {
