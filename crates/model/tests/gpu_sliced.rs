@@ -32,7 +32,7 @@ fn training_is_correct_on_any_gpu() -> Result<(), String> {
 fn slow_other_kinds_of_layers_are_correct_on_any_gpu() -> Result<(), String> {
     with_gpu_where(&SWITCHES, || {
         let mut windowed = gemma();
-        windowed.head_dim = 64;
+        (windowed.head_dim, windowed.rotary_dim) = (64, 64);
         for config in [gemma(), windowed, lfm2(), qwen3_5()] {
             gpu::compare(&config);
             gpu_learning::compare(&config, None);
