@@ -262,6 +262,8 @@ def test_an_object_of_another_revision_is_not_copied(sft, model, tmp_path, monke
     other.lm_head.weight.data *= 2
     other.save_pretrained(repository / "snapshots" / ("a" * 40))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    # The library has read that variable when it was imported.
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
 
     options = {"revision": "v2", "cache_dir": str(cache), "local_files_only": True}
     if loader == "unsloth":
