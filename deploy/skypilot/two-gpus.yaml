@@ -14,6 +14,10 @@ resources:
   accelerators: L40S:2
   use_spot: true
   disk_size: 100
+  # Without this, only a lost machine is replaced. A crash would end the job, and so would the SIGTERM
+  # that precedes a preemption.
+  job_recovery:
+    max_restarts_on_errors: 3
 
 # SkyPilot leaves out what .gitignore lists, and so the wheel needs a mount of its own.
 workdir: .
@@ -40,12 +44,26 @@ secrets:
 setup: |
   set -eu
   wheel=$(ls -t ~/wheels/tina_rl-*linux*_"$(uname -m)".whl | head -n 1)
-  python3 -m venv ~/tina
+  # Ubuntu's own images lack the package for virtual environments.
+  if ! python3 -m venv ~/tina; then
+    sudo apt-get update && sudo DEBIAN_FRONTEND=noninteractive apt-get install --yes python3-venv
+    python3 -m venv --clear ~/tina
+  fi
   ~/tina/bin/pip install --quiet "${wheel:?dist/ has no wheel for this machine}[$EXTRAS]"
 
-# SkyPilot repeats this on each replacement, whose cards are new too. If they fail the test, the job ends.
+# SkyPilot repeats this on each replacement, whose cards are new too. Cards that fail the test don't train.
 run: |
   set -euf
   export PATH=~/tina/bin:$PATH
   tina doctor --full $DOCTOR_OPTIONS
-  exec tina up "$CONFIG" --resume-or-start --set "run.store=$STORE" $OPTIONS
+  tina up "$CONFIG" --resume-or-start --set "run.store=$STORE" $OPTIONS &
+  pid=$!
+  trap 'kill $pid || true' INT TERM HUP
+  # A signal interrupts `wait`, but the run still has to save its state.
+  while kill -0 $pid 2> /dev/null; do wait $pid || true; done
+  status=0
+  wait $pid || status=$?
+  # SkyPilot must not restart a run that `tina control stop` has ended.
+  set +f
+  if [ $status = 3 ] && tina status runs/* --json | grep '"reason": *"operator"' > /dev/null; then status=0; fi
+  exit $status

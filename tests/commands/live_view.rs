@@ -13,7 +13,10 @@ const CTRL_Z: &str = "\x1a";
 
 fn watch_command(bench: &Bench, arguments: &[&str]) -> Command {
     let mut command = tina();
-    command.current_dir(bench.path("")).env("TERM", "xterm");
+    command
+        .current_dir(bench.path(""))
+        .env("TERM", "xterm")
+        .env("LC_ALL", "C.UTF-8");
     command.args(["status", "--watch"]).args(arguments);
     command
 }
@@ -139,7 +142,10 @@ fn ctrl_z_gives_the_terminal_to_the_shell_until_fg() {
     let _up = idle_coordinator(&bench);
     let script = r#""$0" status idle --watch; echo suspended; read line; fg"#;
     let mut shell = Command::new("sh");
-    shell.current_dir(bench.path("")).env("TERM", "xterm");
+    shell
+        .current_dir(bench.path(""))
+        .env("TERM", "xterm")
+        .env("LC_ALL", "C.UTF-8");
     shell.env_remove("TINA_TOKEN");
     shell.args(["-mc", script]).arg(tina().get_program());
 
@@ -176,14 +182,18 @@ fn a_silent_coordinator_is_reported_and_a_lost_one_ends_the_view() {
 }
 
 #[test]
-fn json_and_a_dumb_terminal_get_lines() {
+fn json_and_terminals_that_cannot_show_the_view_get_lines() {
     let bench = Bench::new();
     let _up = idle_coordinator(&bench);
-    let mut dumb = watch_command(&bench, &["idle"]);
-    dumb.env("TERM", "dumb");
     let json = watch_command(&bench, &["idle", "--json"]);
+    let mut cases = vec![(json, "\"run_id\"")];
+    for (name, value) in [("TERM", "dumb"), ("TERM", "linux"), ("LC_ALL", "C")] {
+        let mut command = watch_command(&bench, &["idle"]);
+        command.env(name, value);
+        cases.push((command, "starting, step 0/120"));
+    }
 
-    for (command, part) in [(dumb, "starting, step 0/120"), (json, "\"run_id\"")] {
+    for (command, part) in cases {
         let mut terminal = Terminal::start(command);
         terminal.wait(part, |terminal| {
             String::from_utf8_lossy(&terminal.written).contains(part)

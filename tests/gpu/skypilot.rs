@@ -6,7 +6,7 @@ use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use serde_json::Value;
 
 use super::{doctor, documented_commands};
-use crate::fixtures::{Bench, Up, s3::S3, with_gpus};
+use crate::fixtures::{Bench, Up, s3::S3, signal, with_gpus};
 
 const TASK: &str = include_str!("../../deploy/skypilot/two-gpus.yaml");
 
@@ -31,7 +31,9 @@ fn start(bench: &Bench, machine: &str, server: &S3, environment: &[(&str, &str)]
     }
     let default = block("envs:").find_map(|line| line.strip_prefix("OPTIONS: "));
     let small = documented_commands::SMALL.replace("$PWD", &home.to_string_lossy());
-    let endless = "--set run.steps=1000000 --set run.max_steps_without_signal=0";
+    // A test that fails kills only the shell, so the run has a time limit.
+    let endless =
+        "--set run.steps=1000000 --set run.max_steps_without_signal=0 --set run.max_hours=0.5";
     shell
         .current_dir(&home)
         .args(["-c", &Vec::from_iter(block("run: |")).join("\n")])
@@ -67,7 +69,8 @@ fn slow_the_task_continues_on_a_new_machine_unless_its_gpus_are_wrong() {
     let mut first = start(&bench, "first", &server, &[]);
     let run_id = first.wait_for_step(1).run_id;
     first.wait("two steps in the bucket", |_| stored_steps(&bucket) >= 2);
-    first.kill_coordinator();
+    first.kill("up");
+    assert_eq!(first.finish().status, Some(137));
     let stored = stored_steps(&bucket);
 
     let spoil = [("TINA_GPU_EMULATOR_SPOIL", "rms_norm:sign")];
@@ -87,4 +90,34 @@ fn slow_the_task_continues_on_a_new_machine_unless_its_gpus_are_wrong() {
     let ended = second.finish();
     assert_eq!(ended.status, Some(3), "{}", ended.stderr);
     assert!(ended.stdout.contains("the reward rose"), "{}", ended.stdout);
+}
+
+#[test]
+fn the_task_is_restarted_after_a_signal_but_not_after_a_requested_stop() {
+    // The GPUs are tested above.
+    let script = Vec::from_iter(block("run: |").filter(|line| !line.starts_with("tina doctor")));
+    for (stop, expected) in [("shell", 3), ("run", 3), ("control", 0)] {
+        let bench = Bench::new();
+        for folder in ["tina/bin", "store"] {
+            fs::create_dir_all(bench.path(folder)).unwrap();
+        }
+        symlink(env!("CARGO_BIN_EXE_tina"), bench.path("tina/bin/tina")).unwrap();
+        let options = "--set run.name=r --set run.steps=1000000 --set run.max_hours=0.5";
+        let mut shell = Command::new("bash");
+        shell
+            .current_dir(bench.path(""))
+            .args(["-c", &script.join("\n")])
+            .envs([("HOME", bench.path("")), ("STORE", bench.path("store"))])
+            .envs([("CONFIG", "run.toml"), ("OPTIONS", options)]);
+
+        let mut task = Bench::launch(shell, bench.path("runs/r"));
+        task.wait_for_step(1);
+        match stop {
+            "shell" => task.signal("TERM"),
+            "run" => signal(task.pids("up")[0], "TERM"),
+            _ => drop(bench.run(&["control", "stop", "runs/r"])),
+        }
+        let ended = task.finish();
+        assert_eq!(ended.status, Some(expected), "{stop}: {}", ended.stderr);
+    }
 }

@@ -9,8 +9,13 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// Draws a bar with its count, such as `██░░ 1/2`.
 pub(crate) fn draw(position: u64, length: u64) -> String {
     let done = WIDTH * position.min(length) / length.max(1);
-    let filled = "█".repeat(done as usize);
-    let empty = "░".repeat((WIDTH - done) as usize);
+    let [filled, empty] = if super::capabilities::shows_unicode() {
+        ["█", "░"]
+    } else {
+        ["#", "."]
+    };
+    let filled = filled.repeat(done as usize);
+    let empty = empty.repeat((WIDTH - done) as usize);
     format!("{filled}{empty} {position}/{length}")
 }
 

@@ -3,9 +3,11 @@
 //! - [`run_display`] follows the events of a run, [`progress`] prints them with a progress bar, and
 //!   [`records`] formats the lines of steps and evaluations.
 //! - [`screen`] draws the frames of a full-screen view, and [`tty`] takes the terminal over for it.
+//!   [`capabilities`] says whether the terminal can show one.
 //! - [`help`] groups the commands of `tina --help`, and [`hints`] explains unknown commands and flags.
 
 pub(crate) mod bar;
+pub(crate) mod capabilities;
 pub(crate) mod help;
 pub(crate) mod hints;
 pub(crate) mod progress;

@@ -20,7 +20,6 @@ mod workers;
 
 use std::{
     cell::RefCell,
-    env,
     io::{self, IsTerminal as _},
     sync::Arc,
     time::{Duration, Instant},
@@ -31,7 +30,7 @@ use tina_proto::v1::{RunStatus, WatchStatusRequest};
 use tokio::time::sleep;
 
 use self::{
-    keys::Key,
+    keys::{Key, KeyReader},
     signals::{Signal, Signals},
     state::ViewState,
 };
@@ -40,6 +39,7 @@ use crate::{
     Failure,
     cluster::target::Target,
     terminal::{
+        capabilities,
         screen::Screen,
         tty::{self, Tty},
     },
@@ -57,7 +57,7 @@ pub(super) fn is_available() -> bool {
     io::stdin().is_terminal()
         && io::stdout().is_terminal()
         && tty::is_foreground(io::stdout())
-        && env::var_os("TERM").is_none_or(|name| name != "dumb")
+        && capabilities::has_full_screen()
 }
 
 /// Shows the run until it ends or the user quits. Then prints its last status, and returns it.
@@ -106,6 +106,7 @@ enum Closed {
 struct Console {
     tty: Arc<Tty>,
     screen: Screen,
+    keys: KeyReader,
     /// The size and time of the last frame, unless another is due at once.
     last_frame: Option<(Size, Instant)>,
 }
@@ -115,6 +116,7 @@ impl Console {
         Ok(Self {
             tty: Tty::new(io::stdin(), io::stdout())?,
             screen: Screen::from_environment(),
+            keys: KeyReader::default(),
             last_frame: None,
         })
     }
@@ -173,7 +175,7 @@ impl Console {
             self.enter()?;
         }
 
-        for key in keys::parse(&self.tty.read()?) {
+        for key in self.keys.read(&self.tty.read()?, now) {
             match key {
                 Key::Quit => return Ok(Some(Closed::ByKey)),
                 Key::Redraw => self.screen.invalidate(),
