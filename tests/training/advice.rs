@@ -200,7 +200,7 @@ fn planted_low_temperature() {
 #[test]
 fn planted_low_learning_rate() {
     Run::new("learner.lr=1e-7 run.steps=18")
-        .assert_names("low_learning_rate", "@0 --set learner.lr=1e-5");
+        .assert_names("low_learning_rate", "@0 --set learner.lr=1e-4");
 }
 
 #[test]
@@ -237,7 +237,12 @@ fn the_fork_precedes_the_fall_of_the_task_and_not_that_of_the_sum() {
     let run = Run::new(&format!("{} {settings}", python(&["correct", "layout"])));
     run.assert_names("reward_fell", "\"correct\" fell from 0.250 up to step 3");
     assert!(run.printed_notes()[0].contains("runs/a@2 --set reward.1.weight"));
-    assert!(run.status()["notes"].to_string().contains("runs/a@2 "));
+    // Once the rival has fallen too, the run's tiny updates are no reason for another fork.
+    let last = run.status()["notes"].to_string();
+    assert!(
+        last.contains("up to step 3") && last.contains("were small"),
+        "{last}"
+    );
 }
 
 #[test]

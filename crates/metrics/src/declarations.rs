@@ -221,8 +221,8 @@ declare_metrics! {
     /// probe sequence, in nats per token.
     PolicyChange("policy_change", NatsPerToken, NonNegative, Loss) {
         title: "Policy change",
-        healthy: "It follows the learning rate. Tina prints a note if its recent mean in RL is \
-            below 0.003 or above 1.5.",
+        healthy: "It follows the learning rate. Tina prints a note if its mean in RL is \
+            below 0.003, and blames a decline on a step above 0.5.",
         otherwise: "If it is too small, triple `learner.lr`. If it is too large, use a third, or \
             set `learner.max_policy_change`. In bf16 and with `model.dtype = \"w8a8\"`, [rounding \
             alone](numerics.md#mixed-precision) reports a change that hides a small update.",

@@ -6,6 +6,7 @@ use tina_proto::v1::CommonAnswer;
 
 use crate::{
     advice::{
+        decline,
         history::History,
         notes::{Cause, Note, percent},
     },
@@ -77,11 +78,8 @@ fn remedy(history: &History<'_>) -> String {
             or use more SFT or a larger model."
                 .to_owned()
         }
-        Some(rescue) => format!(
-            "Go back to before the collapse, with a smaller learning rate: {}",
-            rescue.with_lower_rate()
-        ),
-        None => "Start again with a smaller learner.lr.".to_owned(),
+        Some(rescue) => decline::explain(rescue, rescue.before_collapse()),
+        None => "Compare the latest completions with earlier ones in the dashboard.".to_owned(),
     }
 }
 

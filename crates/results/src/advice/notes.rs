@@ -11,7 +11,7 @@ pub use crate::advice::rescue::Audience;
 use crate::{
     advice::{
         caveats, flat_accuracy, history::History, mode_collapse, regression, rewards, signal,
-        updates,
+        teacher, updates,
     },
     unscored::scored_mean,
 };
@@ -38,6 +38,7 @@ pub enum Cause {
     EasyAndHard,
     EqualRewards,
     LowLearningRate,
+    TeacherLikeStudent,
     LogprobMismatch,
     Regression,
     UnscoredEvaluation,
@@ -62,6 +63,7 @@ impl Cause {
             Self::EasyAndHard => "easy_and_hard",
             Self::EqualRewards => "equal_rewards",
             Self::LowLearningRate => "low_learning_rate",
+            Self::TeacherLikeStudent => "teacher_like_student",
             Self::LogprobMismatch => "logprob_mismatch",
             Self::Regression => "regression",
             Self::UnscoredEvaluation => "unscored_evaluation",
@@ -100,7 +102,9 @@ pub fn diagnose(
     } else {
         // A dead reward says more than that the rewards are equal.
         let is_news = |note: &Note| note.cause != Cause::EqualRewards || dead.is_none();
-        let stall = signal::note(history).filter(is_news);
+        let stall = teacher::stopped_ending(history)
+            .or_else(|| signal::note(history).filter(is_news))
+            .or_else(|| teacher::like_student(history));
         notes.extend(stall.or_else(|| updates::low_learning_rate(history)));
         let worse = regression::note(history.evals, history.rescue);
         if let Some(text) = worse {

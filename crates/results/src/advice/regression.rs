@@ -4,12 +4,15 @@ use tina_config::RunConfig;
 use tina_proto::v1::EvalRecord;
 
 use crate::{
-    advice::rescue::Rescue, measure::Measure, statistics::Estimate, summary::best_step,
+    advice::{decline, notes::percent, rescue::Rescue},
+    measure::Measure,
+    statistics::Estimate,
+    summary::best_step,
     unscored::is_unscored_eval,
 };
 
-const REMEDY: &str =
-    "a smaller learner.lr or a KL penalty (algorithm.kl_beta) helps to prevent this";
+/// Truncation is worth naming if it has risen by this fraction of the completions.
+const MIN_TRUNCATION_RISE: f64 = 0.3;
 
 /// Compares the latest evaluation with the one before training, the one before RL, and the best.
 pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<String> {
@@ -27,24 +30,16 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
     let fell = |from: &EvalRecord, when: &str| {
         let [before, after] = measure.format([score(from).mean, now.mean]);
         format!(
-            "{what} fell from {before} {when} to {after} after step {}.",
-            last.step
+            "{what} fell from {before} {when} to {after} after step {}{}.",
+            last.step,
+            truncation_rise(from, last).unwrap_or_default()
         )
     };
     let best = best_step(evals).and_then(at)?;
     let end_of_sft = config.and_then(RunConfig::end_of_sft);
-    let is_in_sft = config.is_some_and(|config| config.stage(last.step).is_supervised());
-    let prevention = if is_in_sft {
-        "a smaller sft.lr helps to prevent this"
-    } else if config.is_some_and(RunConfig::is_pure_distillation) {
-        "check with `tina try` that the teacher is better than the student, or else use a smaller learner.lr"
-    } else {
-        REMEDY
-    };
-    let remedy = match rescue {
-        Some(rescue) => format!("{prevention}. To go back: {}", rescue.with_lower_rate()),
-        None => format!("{prevention}."),
-    };
+    let remedy = rescue.map_or_else(String::new, |rescue| {
+        format!(" {}", decline::explain(rescue, rescue.before_collapse()))
+    });
     if let Some(first) = at(0)
         && is_clearly_below(measure, now, score(first))
     {
@@ -54,7 +49,7 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
             "No evaluated adapter beats the policy that the run started from"
         };
         return Some(format!(
-            "{} {verdict}; {remedy}",
+            "{} {verdict}.{remedy}",
             fell(first, "before training")
         ));
     }
@@ -68,8 +63,18 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
         _ => return None,
     };
     Some(format!(
-        "{fall} adapters/best is the better adapter; {remedy}"
+        "{fall} adapters/best is the better adapter.{remedy}"
     ))
+}
+
+fn truncation_rise(before: &EvalRecord, now: &EvalRecord) -> Option<String> {
+    (now.truncated_share - before.truncated_share >= MIN_TRUNCATION_RISE).then(|| {
+        format!(
+            ", while truncation rose from {} to {}",
+            percent(before.truncated_share),
+            percent(now.truncated_share)
+        )
+    })
 }
 
 /// Both estimates are of the same examples, so each mean only has to be outside the other's interval.

@@ -39,14 +39,14 @@ pub(crate) struct Rescue<'a> {
 }
 
 impl Rescue<'_> {
-    /// Returns the advice to go back to before a collapse, with a lower learning rate.
-    pub(crate) fn with_lower_rate(&self) -> String {
+    /// Returns the step before a collapse.
+    pub(super) fn before_collapse(&self) -> u64 {
         let newest = self.steps.last().map_or(0, |record| record.step);
         if self.config.stage(newest).is_supervised() {
             let step = best_step(self.evals).filter(|best| *best < newest);
-            return self.with_lower_rate_from(step.unwrap_or(0));
+            return step.unwrap_or(0);
         }
-        self.with_lower_rate_from(self.last_healthy_step())
+        self.last_healthy_step()
     }
 
     pub(crate) fn with_lower_rate_from(&self, step: u64) -> String {
@@ -184,7 +184,7 @@ mod tests {
             config: &config(sets),
             audience,
         };
-        rescue.with_lower_rate()
+        rescue.with_lower_rate_from(rescue.before_collapse())
     }
 
     fn is_reported(steps: &[StepRecord], config: &RunConfig) -> bool {

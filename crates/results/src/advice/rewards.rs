@@ -6,6 +6,7 @@ use tina_reward::{Reward, RewardKind};
 
 use crate::{
     advice::{
+        decline,
         history::{History, MIN_STEPS},
         notes::{Cause, Note, percent, reward_mean},
         rescue::{Audience, Rescue},
@@ -25,23 +26,12 @@ pub(super) fn fall(history: &History<'_>) -> Option<Note> {
     let rescue = history.rescue?;
     let task = rescue.task_reward();
     let fall_of = |name: &str| Curve::from_reward(history.steps, name).fall();
-    let other_cause = if rescue.config.has_teacher() {
-        "the teacher is worse than the student (`tina try` compares them)"
-    } else {
-        "the examples have become harder"
-    };
-    let lower_rate = |fall: &Fall| {
-        format!(
-            "Unless {other_cause}, the updates were too large. Go back with a smaller \
-             learning rate: {}",
-            rescue.with_lower_rate_from(fall.policy)
-        )
-    };
+    let explain = |fall: &Fall| decline::explain(rescue, fall.policy);
 
     if let Some(task) = &task
         && let Some(fall) = fall_of(task)
     {
-        let remedy = rival_advice(rescue, &fall).unwrap_or_else(|| lower_rate(&fall));
+        let remedy = rival_advice(rescue, &fall).unwrap_or_else(|| explain(&fall));
         return Some(fall_note(&format!("The reward {task:?}"), &fall, &remedy));
     }
 
@@ -59,7 +49,7 @@ pub(super) fn fall(history: &History<'_>) -> Option<Note> {
             && (is_loss(&fall) || is_binary(history.steps, &reward.name))
         {
             let subject = format!("The reward {:?}", reward.name);
-            let note = fall_note(&subject, &fall, &lower_rate(&fall));
+            let note = fall_note(&subject, &fall, &explain(&fall));
             // With a cause of its own, this doesn't silence a later fall of the task's reward.
             return Some(Cause::OtherRewardFell.note(note.text));
         }
@@ -70,7 +60,7 @@ pub(super) fn fall(history: &History<'_>) -> Option<Note> {
         return None;
     }
     let fall = total.fall().filter(is_loss)?;
-    Some(fall_note("The total reward", &fall, &lower_rate(&fall)))
+    Some(fall_note("The total reward", &fall, &explain(&fall)))
 }
 
 fn is_binary(steps: &[StepRecord], name: &str) -> bool {

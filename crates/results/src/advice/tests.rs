@@ -450,3 +450,128 @@ fn a_run_without_evaluations_is_judged_by_its_training_accuracy() {
     let text = flat_accuracy_note(&graded, &[], 0.0).unwrap();
     assert!(text.contains("partial credit"), "{text}");
 }
+
+/// Returns 20 steps, whose metrics depend on their number.
+fn run_with(metrics: impl Fn(f64) -> Metrics) -> Vec<StepRecord> {
+    let record = |number: u32| StepRecord {
+        step: number.into(),
+        metrics: metrics(number.into()),
+        ..step("4", 0.1, 1.0)
+    };
+    (1..=20).map(record).collect()
+}
+
+/// Returns the note on a run whose held-out accuracy has fallen to 0, with all completions truncated.
+fn regression_note(steps: &[StepRecord], sets: &[&str]) -> String {
+    let evals = [(0, 0.8), (20, 0.0)].map(|(step, accuracy)| EvalRecord {
+        step,
+        accuracy,
+        accuracy_low: accuracy - 0.1,
+        accuracy_high: accuracy + 0.1,
+        truncated_share: f64::from(step > 0),
+        ..Default::default()
+    });
+    let notes = diagnose(Audience::Operator, steps, &evals, Some(&config(sets)));
+    let mut notes = notes.into_iter();
+    notes
+        .find(|note| note.cause == Cause::Regression)
+        .unwrap()
+        .text
+}
+
+#[test]
+fn a_decline_is_blamed_on_the_learning_rate_only_if_updates_were_large() {
+    let note = |change| {
+        regression_note(
+            &run_with(|_| sampled([(Metric::PolicyChange, change)])),
+            &[],
+        )
+    };
+    let large = note(2.0);
+    assert!(
+        large.contains("by 2.0 nats") && large.ends_with("learner.lr=3e-5"),
+        "{large}"
+    );
+    let usual = note(0.1);
+    assert!(
+        usual.contains("don't show why") && !usual.contains("too much"),
+        "{usual}"
+    );
+    let small = note(0.001);
+    assert!(
+        small.contains("were small") && !small.contains("learner.lr"),
+        "{small}"
+    );
+}
+
+#[test]
+fn a_decline_in_sft_is_explained_by_its_losses() {
+    let note = |slope: f64, held_out_slope: f64| {
+        let steps = run_with(|step| {
+            Metrics::from([
+                (Metric::Loss, 2.0 + slope * step),
+                (Metric::HeldOutLoss, 2.0 + held_out_slope * step),
+                (Metric::PolicyChange, 1.0),
+            ])
+        });
+        regression_note(&steps, &["sft.steps=20"])
+    };
+    let fitted = note(-0.05, -0.05);
+    assert!(
+        fitted.contains("truncation rose from 0 % to 100 %"),
+        "{fitted}"
+    );
+    assert!(
+        fitted.contains("`tina data`") && !fitted.contains("sft.lr"),
+        "{fitted}"
+    );
+    assert!(note(-0.05, 0.05).contains("overfitting"));
+    assert!(note(1.0, 1.0).contains("--set sft.lr="));
+}
+
+#[test]
+fn a_student_that_hardly_changes_needs_a_higher_rate_only_if_it_stays_far_from_its_teacher() {
+    let config = config(&["teacher.source=hf:a/c", "reward.0.weight=0", "run.steps=20"]);
+    let causes = |divergence: fn(f64) -> f64, grad_norm: f64| {
+        let steps = run_with(|step| {
+            sampled([
+                (Metric::TeacherKl, divergence(step)),
+                (Metric::GradNorm, grad_norm),
+                (Metric::PolicyChange, 1e-4),
+                (Metric::Lr, 3e-4),
+            ])
+        });
+        let notes = diagnose(Audience::Operator, &steps, &[], Some(&config));
+        Vec::from_iter(notes.iter().map(|note| note.cause))
+    };
+    assert_eq!(causes(|_| 0.5, 1.0), [Cause::LowLearningRate]);
+    assert_eq!(causes(|_| 1e-4, 1.0), [Cause::TeacherLikeStudent]);
+    assert_eq!(causes(|step| 0.5 / step, 1.0), []);
+    assert_eq!(causes(|_| 0.5, 0.0), []);
+}
+
+#[test]
+fn a_student_that_unlearns_to_stop_is_reported() {
+    let config = config(&["teacher.source=hf:a/c", "reward.0.weight=0"]);
+    let note = |truncated: fn(f64) -> f64| {
+        let metrics = |step| {
+            sampled([
+                (Metric::TeacherKl, 1.0 / step),
+                (Metric::TruncatedShare, truncated(step)),
+            ])
+        };
+        notes(&run_with(metrics), &[], Some(&config)).concat()
+    };
+    assert!(note(|step| f64::from(step > 5.0)).contains("from 0 % to 100 %"));
+    assert_eq!(note(|_| 1.0), "");
+}
+
+#[test]
+fn a_first_gradient_that_is_not_finite_is_not_blamed_on_the_learning_rate() {
+    let note = |skipped: f64| {
+        let steps = run_with(|step| sampled([(Metric::Skipped, f64::from(step == skipped))]));
+        notes(&steps, &[], Some(&config(&[]))).concat()
+    };
+    assert!(note(1.0).contains("tina doctor"));
+    assert!(note(7.0).contains("learning rate"));
+}

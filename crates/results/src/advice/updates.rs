@@ -7,6 +7,7 @@ use tina_proto::v1::NoSignal;
 use crate::advice::{
     history::{History, MIN_STEPS, last},
     notes::{Cause, Note},
+    teacher,
     trend::Curve,
 };
 
@@ -19,6 +20,8 @@ const SMALL_CHANGE: f64 = 0.003;
 const SMALL_TOTAL_CHANGE: f64 = 0.1;
 /// A suggested learning rate aims at this change per step.
 const TARGET_CHANGE: f64 = 0.02;
+/// Rounding can hide a tiny change, so a suggestion is at most a hundred times the rate, or else this one.
+const TYPICAL_RATE: f64 = 1e-4;
 /// A shorter run is probably a test of the setup.
 const MIN_SMALL_UPDATES: usize = 8;
 /// Rounding makes log-probs differ by fewer nats than this.
@@ -27,19 +30,31 @@ const MIN_MISMATCH: f64 = 0.05;
 pub(super) fn skipped_steps(history: &History<'_>) -> Option<Note> {
     let steps = last(history.steps, SKIPPED_STEPS_WINDOW);
     let skipped = steps.iter().filter(|step| step.is_skipped()).count();
-    (skipped > 0).then(|| {
-        Cause::SkippedSteps.note(format!(
-            "{skipped} of the last {} steps left the policy unchanged, because their gradient was not \
-             finite. Try a smaller learning rate.",
-            steps.len()
-        ))
-    })
+    if skipped == 0 {
+        return None;
+    }
+
+    // The first gradient is that of the initial policy, which no learning rate has touched.
+    let is_untrained = history.steps[0].step == 1 && history.steps[0].is_skipped();
+    let remedy = if is_untrained {
+        "That happened before any update, so check the device with `tina doctor`, and try model.dtype = \"f32\"."
+    } else {
+        "Try a smaller learning rate."
+    };
+    Some(Cause::SkippedSteps.note(format!(
+        "{skipped} of the last {} steps left the policy unchanged, because their gradient was not \
+         finite. {remedy}",
+        steps.len()
+    )))
 }
 
 pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
     let rescue = history.rescue?;
     let config = rescue.config;
     let lr = config.learner.lr?;
+    if teacher::is_being_matched(history) {
+        return None;
+    }
 
     let mut changes = Vec::new();
     for step in history
@@ -50,7 +65,9 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
         // A KL penalty alone hardly changes the policy at any learning rate.
         let has_signal =
             config.learns_from_equal_rewards() || step.no_signal == NoSignal::Unspecified;
-        if has_signal && !step.is_skipped() && step.get(Metric::Lr) >= Some(lr / 2.0) {
+        // No learning rate makes an update out of a gradient of 0.
+        let has_gradient = !step.is_skipped() && step.get(Metric::GradNorm) != Some(0.0);
+        if has_signal && has_gradient && step.get(Metric::Lr) >= Some(lr / 2.0) {
             changes.extend(step.get(Metric::PolicyChange));
         }
     }
@@ -64,7 +81,7 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
     if !is_small || Curve::from_total(history.steps, config).has_risen_after(middle) {
         return None;
     }
-    let higher = lr * (TARGET_CHANGE / change).min(100.0);
+    let higher = (lr * TARGET_CHANGE / change).min(TYPICAL_RATE.max(100.0 * lr));
     let subject = if config.is_pure_distillation() {
         "The policy"
     } else {
