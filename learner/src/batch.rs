@@ -2,9 +2,12 @@
 //! so this module only checks what the trainer relies on, and that the tokens were sampled by
 //! policy versions that this learner produced.
 
+use std::sync::Arc;
+
 use tina_grammar::Grammar;
 use tina_proto::v1::{
-    BeginStep, Completion, Conversation, EndStep, FinishReason, PolicyVersion, TrainingGroup, Turn,
+    BeginStep, Completion, Conversation, EndStep, FinishReason, PolicyVersion, TeacherPrompt,
+    TrainingGroup, Turn,
 };
 use tina_sampler::sampling_distribution;
 use tina_trainer::{ConstrainedSpan, SequenceLimits, TrainingSequence};
@@ -231,6 +234,9 @@ impl BatchAssembler {
             })?);
         }
         samples.sort_by_key(|sample| sample.index);
+        for prompt in group.teacher_prompts {
+            add_teacher_prompt(&mut samples, prompt);
+        }
         Ok(Group {
             id,
             samples,
@@ -371,6 +377,15 @@ impl BatchAssembler {
             max = max.max(age);
         }
         Ok(Staleness { sum, max })
+    }
+}
+
+fn add_teacher_prompt(samples: &mut [ScoredSample], prompt: TeacherPrompt) {
+    let tokens: Arc<[u32]> = prompt.teacher_tokens.into();
+    for sequence in samples.iter_mut().flat_map(|sample| &mut sample.sequences) {
+        if *sequence.prompt == *prompt.policy_tokens {
+            sequence.teacher_prompt = Some(tokens.clone());
+        }
     }
 }
 

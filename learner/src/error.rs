@@ -13,7 +13,7 @@ use tina_net::{
 use tina_trainer::{OptimizerStateError, TrainError};
 use tokio::task::JoinError;
 
-use crate::{checkpoint::CheckpointError, sampler_check::WrongSampler};
+use crate::{checkpoint::CheckpointError, sampler_check::WrongSampler, teacher::UnfitTeacher};
 
 impl From<TrainError> for LearnerError {
     fn from(error: TrainError) -> Self {
@@ -58,6 +58,8 @@ pub enum LearnerError {
          new teacher in a fork (--from)"
     )]
     ChangedTeacher { key: &'static str },
+    #[error(transparent)]
+    UnfitTeacher(#[from] UnfitTeacher),
     #[error("teacher.key_env: {0}")]
     TeacherKey(#[source] tina_http_client::openai::MissingKey),
     #[error("teacher.source: {0}")]

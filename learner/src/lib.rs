@@ -47,3 +47,4 @@ pub use error::{Incompatibility, LearnerError};
 pub use model::LearnerModel;
 pub use run::LearnerRun;
 pub use service::{LearnerOptions, run};
+pub use teacher::UnfitTeacher;

@@ -28,6 +28,7 @@ use tina_base::{
     threads::{self, BlockingTask, run_blocking},
 };
 use tina_config::RunConfig;
+use tina_http_client::openai::Outage;
 use tina_metrics::{Metric, wire};
 use tina_model::{Device, OperationCounter, Updates};
 use tina_net::{
@@ -123,6 +124,8 @@ pub async fn run(
         is_checkpoint_due: false,
         unreported_save_time: Duration::ZERO,
         progress: Progress::default(),
+        teacher: None,
+        is_silence_reported: false,
         activity: Activity::Starting,
         batch: None,
         replay: None,
@@ -165,6 +168,10 @@ struct Learner {
     is_checkpoint_due: bool,
     unreported_save_time: Duration,
     progress: Progress,
+    /// The teacher of the step that `task` trains.
+    teacher: Option<Arc<Teacher>>,
+    /// Whether the user has been told that the teacher's server doesn't answer.
+    is_silence_reported: bool,
     activity: Activity,
     /// The batch that is currently being received from the coordinator.
     batch: Option<BatchAssembler>,
@@ -223,6 +230,9 @@ impl Learner {
     /// Cancels the current step, and writes a checkpoint if the latest version has none.
     async fn finish(&mut self) -> Result<(), LearnerError> {
         self.progress.cancel();
+        if let Some(teacher) = &self.teacher {
+            teacher.give_up();
+        }
         // If the model is still loading, nothing is lost.
         if self.activity != Activity::Loading
             && let Some(task) = self.task.take()
@@ -400,6 +410,7 @@ impl Learner {
     fn learn(&mut self, batch: Batch) {
         let step = batch.version.step + 1;
         self.activity = Activity::Learning { step };
+        self.teacher = self.run.as_ref().and_then(|run| run.model.teacher.clone());
         let progress = self.progress.clone();
         let updates = self.options.updates.clone();
         let replay = self.replay.take();
@@ -418,7 +429,19 @@ impl Learner {
         });
     }
 
-    fn heartbeat(&self) -> Message {
+    fn heartbeat(&mut self) -> Message {
+        let outage = self.teacher.as_ref().and_then(|teacher| teacher.outage());
+        // The client reports a request that fails, but is blocked while one gets no answer.
+        if let Some(Outage::Silent(waited)) = outage
+            && !std::mem::replace(&mut self.is_silence_reported, true)
+        {
+            let seconds = waited.as_secs();
+            let warning =
+                format!("teacher.url: the server hasn't answered a request for {seconds} s");
+            warn!("{warning}");
+            tina_base::late_warnings::add(warning);
+        }
+
         let (phase, step) = match self.activity {
             Activity::Starting => ("", 0),
             Activity::Loading => ("loading", 0),
@@ -436,6 +459,7 @@ impl Learner {
             total,
             operations_total: self.options.updates.operations().total(),
             warnings: tina_base::late_warnings::take(),
+            awaits_teacher: outage.is_some(),
         })
     }
 }
@@ -577,6 +601,7 @@ impl Role for Learner {
                 }
                 Some(computed) = OptionFuture::from(self.task.as_mut()) => {
                     self.task = None;
+                    self.teacher = None;
                     let (run, outcome) = computed.map_err(LearnerError::from)?;
                     self.run = run;
                     let message = outcome?;

@@ -283,6 +283,9 @@ impl LearnerRun {
         else {
             return Ok(None);
         };
+        if let Some(proof) = &settings.identity.proof {
+            teacher.prove(&self.trainer, proof, self.version.step + 1, sequences)?;
+        }
         if let Some(loss) = settings.top_k_loss() {
             let (distillation, cost) = teacher.add_top_k(&self.trainer, loss, sequences)?;
             add_cost(metrics, &cost);

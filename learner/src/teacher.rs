@@ -4,16 +4,21 @@
 //! Otherwise, the difference between both log-probs of the sampled token is added to its advantage.
 
 mod padding;
+mod proof;
 mod server;
 
-use std::{mem, path::Path, sync::Arc};
+use std::{
+    mem,
+    path::Path,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use tina_base::{
     device::DeviceName,
     digest::{hex, sha256},
 };
 use tina_config::{PromptPrefixes, TeacherSection};
-use tina_http_client::openai::OpenAiServer;
+use tina_http_client::openai::{OpenAiServer, Outage};
 use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, ModelSource};
 use tina_proto::v1::TeacherIdentity;
 use tina_trainer::{
@@ -23,6 +28,7 @@ use tina_trainer::{
 };
 
 use self::padding::TeacherVocabulary;
+pub use self::proof::UnfitTeacher;
 use crate::{
     error::{Incompatibility, LearnerError},
     model::LearnerModel,
@@ -75,7 +81,9 @@ impl TeacherSettings {
                 teacher_prompt = own.map_or_else(|| policy_prompt.clone(), Arc::from);
             }
             inputs.push(TrainingSequence {
-                prompt: teacher_prompt.clone(),
+                prompt: (sequence.teacher_prompt.as_ref())
+                    .unwrap_or(&teacher_prompt)
+                    .clone(),
                 ..sequence.clone()
             });
         }
@@ -88,6 +96,8 @@ impl TeacherSettings {
 pub struct Teacher {
     backend: Backend,
     settings: TeacherSettings,
+    /// Whether the proof still waits for a completion that has ended.
+    is_end_unchecked: AtomicBool,
 }
 
 /// Where the teacher runs.
@@ -144,6 +154,21 @@ impl Teacher {
         }
     }
 
+    /// Returns what keeps the request that the teacher's server is working on from an answer.
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        match &self.backend {
+            Backend::Local(_) => None,
+            Backend::Server(server) => server.outage(),
+        }
+    }
+
+    /// Stops waiting for a server that is down.
+    pub(crate) fn give_up(&self) {
+        if let Backend::Server(server) = &self.backend {
+            server.give_up();
+        }
+    }
+
     /// Returns the device for the policy and its teacher. The memory plans need one backend for both.
     pub(crate) fn choose_backend(
         settings: &Settings,
@@ -188,6 +213,7 @@ impl Teacher {
         Ok(Self {
             backend,
             settings: settings.clone(),
+            is_end_unchecked: AtomicBool::new(false),
         })
     }
 
@@ -198,7 +224,10 @@ impl Teacher {
     ) -> Result<LocalModel, LearnerError> {
         let section = &settings.section;
         let decoder = match &section.source {
-            None => model.decoder.clone(),
+            None => {
+                check_adapter_base(settings, &model.digest)?;
+                model.decoder.clone()
+            }
             Some(name) => {
                 let options = LoadOptions {
                     dtype: model.settings.dtype,
@@ -211,6 +240,7 @@ impl Teacher {
                     settings.identity.model_digest.as_ref(),
                     &files.digest,
                 )?;
+                check_adapter_base(settings, &files.digest)?;
                 Arc::new(Decoder::load_verified(&files, &options)?)
             }
         };
@@ -281,6 +311,22 @@ impl Teacher {
         Ok((distillation, cost))
     }
 
+    /// Returns the teacher's log-probs of the tokens that the policy has sampled.
+    fn sampled_logprobs(
+        &self,
+        trainer: &Trainer,
+        sequences: &[TrainingSequence],
+    ) -> Result<ForwardOutput, LearnerError> {
+        let inputs = self.settings.sequences(sequences);
+        Ok(match &self.backend {
+            Backend::Local(model) => model.log_probs(trainer, None, &inputs)?,
+            Backend::Server(server) => ForwardOutput {
+                logprobs: server::logprobs(server, trainer, &inputs)?,
+                ..ForwardOutput::default()
+            },
+        })
+    }
+
     /// Adds `weight * (log p_teacher - log p_policy)` to the advantage of each token. This happens
     /// after group normalisation, so groups with equal rewards still have a learning signal.
     ///
@@ -292,30 +338,20 @@ impl Teacher {
         weight: f64,
         sequences: &mut [TrainingSequence],
     ) -> Result<(f64, ForwardOutput), LearnerError> {
-        let inputs = self.settings.sequences(sequences);
+        let mut cost = self.sampled_logprobs(trainer, sequences)?;
+        let teacher_logprobs = mem::take(&mut cost.logprobs);
         let mut policy_logprobs: Vec<_> = sequences
             .iter()
             .map(|sequence| sequence.logprobs.clone())
             .collect();
-        let mut cost = ForwardOutput::default();
 
-        let teacher_logprobs = match &self.backend {
-            Backend::Local(model) => {
-                cost = model.log_probs(trainer, None, &inputs)?;
-                cost.logprobs.clone()
-            }
-            Backend::Server(server) => {
-                // Servers only return log-probs at temperature 1 over the whole vocabulary. If
-                // sampling used other parameters, the policy's log-probs are recomputed to match.
-                let is_full =
-                    |sequence: &TrainingSequence| sequence.distribution == Distribution::FULL;
-                if !sequences.iter().all(is_full) {
-                    cost = forward_full(trainer, sequences)?;
-                    policy_logprobs = cost.logprobs.clone();
-                }
-                server::logprobs(server, trainer, &inputs)?
-            }
-        };
+        // Servers only return log-probs at temperature 1 over the whole vocabulary. If sampling used
+        // other parameters, the policy's log-probs are recomputed to match.
+        let is_full = |sequence: &TrainingSequence| sequence.distribution == Distribution::FULL;
+        if matches!(self.backend, Backend::Server(_)) && !sequences.iter().all(is_full) {
+            cost = forward_full(trainer, sequences)?;
+            policy_logprobs = cost.logprobs.clone();
+        }
 
         let mut sum = 0.0;
         let mut tokens = 0;
@@ -359,6 +395,24 @@ fn load_adapter(
     folder
         .load(decoder.config(), decoder.device())
         .map_err(unusable)
+}
+
+/// Refuses to put `teacher.adapter` on the student's model if it was trained on another. Whoever names
+/// `teacher.source` may mean another copy of that model, such as a quantized one.
+fn check_adapter_base(settings: &TeacherSettings, digest: &str) -> Result<(), UnfitTeacher> {
+    let proof = settings.identity.proof.as_ref();
+    let trained_on = proof.and_then(|proof| proof.adapter_base_digest.as_deref());
+    if trained_on.is_none_or(|trained_on| trained_on == digest) {
+        return Ok(());
+    }
+    if settings.section.source.is_none() {
+        return Err(UnfitTeacher::AdapterBase);
+    }
+    let warning = "teacher.adapter was trained on other base weights than those of teacher.source, so what it \
+                   has learned may be lost";
+    tracing::warn!("{warning}");
+    tina_base::late_warnings::add(warning.to_owned());
+    Ok(())
 }
 
 /// `recorded` is `None` if the coordinator's machine lacks the files.

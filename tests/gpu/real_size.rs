@@ -157,7 +157,9 @@ fn slow_wrong_decoding_of_large_batches_ends_a_run_before_it_samples() {
 #[ignore = "slow; .ci/run runs it"]
 fn slow_a_top_k_kernel_that_is_wrong_in_large_batches_ends_a_run_with_a_teacher() {
     let bench = bench(&json!({}));
-    let teacher = format!("teacher.source={}", bench.path("model").display());
+    bench.copy("model", "teacher");
+    bench.write_weights(8);
+    let teacher = format!("teacher.source={}", bench.path("teacher").display());
     let sets = [&SMALL[..], &[&teacher, "teacher.top_k=8"]].concat();
     // The three kernels have one thread block for each target.
     let targets = largest_in_self_test(&bench, "bf16", "select_top_k");

@@ -1,6 +1,7 @@
-"""Writes a tiny model and two datasets into the current folder."""
+"""Writes a tiny model, its teacher and two datasets into the current folder."""
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -18,3 +19,8 @@ vocabulary["Ċ"] = vocabulary.pop("\n")
 byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": True}
 tokenizer["model"] = {"type": "BPE", "vocab": vocabulary, "merges": []}
 path.write_text(json.dumps(tokenizer | {"pre_tokenizer": byte_level, "decoder": byte_level}))
+
+# A teacher must differ from its student.
+shutil.copytree("model", "teacher")
+weights = Path("teacher/model.safetensors")
+weights.write_bytes(weights.read_bytes()[:-64] + bytes(64))

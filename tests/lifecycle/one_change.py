@@ -186,9 +186,10 @@ class OneChange:
         for copy, original in [("teacher-adapter", adapters / step), ("teacher", folder / "model")]:
             shutil.rmtree(folder / copy, ignore_errors=True)
             shutil.copytree(original, folder / copy)
-        if is_edited:
-            weights = folder / "teacher/model.safetensors"
-            weights.write_bytes(weights.read_bytes()[:-64] + bytes(64))
+        # Even the first teacher must differ from its student.
+        weights = folder / "teacher/model.safetensors"
+        zeros = 128 if is_edited else 64
+        weights.write_bytes(weights.read_bytes()[:-zeros] + bytes(zeros))
 
     def start(self, name: str, *arguments: str) -> Process:
         self.shell.folder = self.root / name

@@ -39,7 +39,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "sampling.regex": ["[a-z0-9]{1,2}"],
     "sampling.schema": ['{"enum":[1,2,3]}'],
     "sft.source": ["other.jsonl"],
-    "teacher.source": ["model"],
+    "teacher.source": ["teacher"],
     "teacher.system_prompt": ["Hint"],
     "learner.ranks": [0, 1, 2],
     "rollout.workers": [[{"device": "cpu", "slots": 3}], [{"device": "cpu"}, {"device": "cpu"}]],

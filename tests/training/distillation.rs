@@ -3,6 +3,7 @@
 use std::fs;
 
 use serde_json::Value;
+use tina_proto::v1::StepMetrics;
 
 use crate::fixtures::{Bench, Server};
 
@@ -46,22 +47,30 @@ fn a_teacher_behind_a_server_gives_the_bytes_of_one_that_the_learner_loads() {
     assert!(bench.final_adapter("loaded") == bench.final_adapter("asked"));
 }
 
+/// Returns the metrics of a step whose teacher is a server with the policy itself. They can show a
+/// divergence only if the two are compared at different temperatures. A run can't begin with such a teacher,
+/// so it is resumed with one.
+pub(super) fn step_with_itself_as_teacher(bench: &Bench, more: &[&str]) -> StepMetrics {
+    bench.write_weights(8);
+    bench.copy("model", "teacher");
+    bench.write_weights(7);
+    for (teacher, flags) in [
+        ("teacher", &["--stop-after=1"][..]),
+        ("runs/same@latest", &["--stop-after=2", "--resume"]),
+    ] {
+        let (_server, url) = serve(bench, teacher);
+        let cool = ["--set", &url, "--set", "sampling.temperature=0.5"];
+        let run = bench.up("same", &[&SHORT[..], &cool, more, flags].concat());
+        run.finish().summary();
+    }
+    bench.steps("same")[1].learner.unwrap()
+}
+
 #[test]
 fn a_server_s_log_probs_are_compared_at_the_same_temperature() {
-    let bench = Bench::new();
-    let (_server, url) = serve(&bench, "model");
-    // The model is its own teacher, so the loss would be nonzero only if the two were compared at
-    // different temperatures.
-    let cool = ["--set", &url, "--set", "sampling.temperature=0.5"];
-    bench
-        .up("same", &[&SHORT[..], &cool].concat())
-        .finish()
-        .summary();
-    for record in bench.steps("same") {
-        let learner = record.learner.unwrap();
-        assert_eq!((learner.teacher_kl, learner.grad_norm), (0.0, 0.0));
-        assert!(learner.tokens_trained > 0);
-    }
+    let learner = step_with_itself_as_teacher(&Bench::new(), &[]);
+    assert_eq!((learner.teacher_kl, learner.grad_norm), (0.0, 0.0));
+    assert!(learner.tokens_trained > 0);
 }
 
 #[test]

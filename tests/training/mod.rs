@@ -11,4 +11,5 @@ mod pure_distillation;
 mod reasoning;
 mod remote_teacher;
 mod sft_then_rl;
+mod teacher_proof;
 mod torch;

@@ -28,7 +28,7 @@ for line in sys.stdin:
 "#;
 
 /// Runs one step of pure distillation, which takes two requests.
-fn distill(bench: &Bench, name: &str, settings: &[&str]) -> Ended {
+pub(super) fn distill(bench: &Bench, name: &str, settings: &[&str]) -> Ended {
     let short = [
         "run.steps=1",
         "eval.problems=0",
@@ -99,13 +99,8 @@ fn slow_a_server_s_top_k_skips_an_environment_s_tokens() {
 #[ignore = "slow; .ci/run runs it"]
 fn slow_the_policy_is_compared_with_a_server_at_temperature_1() {
     let bench = Bench::new();
-    let server = Server::start(&bench, &["serve", "model"]);
-    let url = format!("teacher.url=http://{}/v1", server.address);
-    let settings = [&url, "teacher.top_k=8", "sampling.temperature=0.5"];
-    distill(&bench, "same", &settings).summary();
-
-    // The model is its own teacher, so only different temperatures could make them diverge.
-    let learner = bench.steps("same")[0].learner.unwrap();
+    let learner =
+        super::distillation::step_with_itself_as_teacher(&bench, &["--set=teacher.top_k=8"]);
     assert!(learner.tokens_trained > 0);
     assert!(learner.teacher_kl.abs() < 1e-6, "{}", learner.teacher_kl);
 }
@@ -203,12 +198,9 @@ fn tina_serve_answers_prompt_logprobs_like_vllm() {
     }
 }
 
-/// Starts a server that gives every token this log-prob, unless `is_down` holds for a request's index.
-fn constant_teacher(logprob: f64, is_down: fn(usize) -> bool) -> MockServer {
+/// Starts a server that gives every token this log-prob.
+fn constant_teacher(logprob: f64) -> MockServer {
     MockServer::start(move |request| {
-        if is_down(request.index) {
-            return Response::new(503).json(&json!({}));
-        }
         let mut choices = Vec::new();
         for (index, text) in request.json()["prompt"]
             .as_array()
@@ -226,57 +218,9 @@ fn constant_teacher(logprob: f64, is_down: fn(usize) -> bool) -> MockServer {
 #[test]
 fn a_server_that_returns_logits_is_refused_before_the_run() {
     let bench = Bench::new();
-    let server = constant_teacher(7.0, |_| false);
+    let server = constant_teacher(7.0);
     let ended = distill(&bench, "r", &[&format!("teacher.url={}", server.url())]);
     assert_eq!(ended.status, Some(1));
     assert!(ended.stderr.contains("logits"), "{}", ended.stderr);
     assert!(!bench.path("runs/r/run.db").exists());
-}
-
-#[test]
-fn the_status_says_why_a_run_waits_for_its_teacher() {
-    let bench = Bench::new();
-    // The first request is the check before the run.
-    let server = constant_teacher(-4.0, |index| index > 0);
-    let url = format!("teacher.url={}", server.url());
-    let mut up = bench.up("r", &["--set", &url]);
-    let explains = |warning: &String| warning.contains("teacher.url") && warning.contains("503");
-    up.wait_for("the warning", |status| status.warnings.iter().any(explains));
-}
-
-#[test]
-fn a_teacher_s_system_prompt_that_no_row_would_get_is_refused() {
-    let bench = Bench::new();
-    let template = "{% if messages[0].role != 'system' %}<|im_start|>system\nBe nice.<|im_end|>{% endif %}\
-                    {% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}\
-                    <|im_start|>";
-    let tokenizer = json!({"chat_template": template, "eos_token": "<|im_end|>"});
-    fs::write(
-        bench.path("model/tokenizer_config.json"),
-        tokenizer.to_string(),
-    )
-    .unwrap();
-    let distill_with = |own_messages: usize| {
-        let mut rows = String::new();
-        for number in 0..24 {
-            let mut messages = vec![json!({"role": "user", "content": format!("say {number}")})];
-            if number < own_messages {
-                messages.insert(0, json!({"role": "system", "content": "You count"}));
-            }
-            rows += &format!("{}\n", json!({"messages": messages, "answer": "1"}));
-        }
-        fs::write(bench.path("problems.jsonl"), rows).unwrap();
-        distill(&bench, "r", &["teacher.system_prompt=Use digits"])
-    };
-
-    let refused = distill_with(24);
-    assert_eq!(refused.status, Some(1));
-    assert!(
-        refused.stderr.contains("never see it"),
-        "{}",
-        refused.stderr
-    );
-
-    distill_with(12).summary();
-    assert!(bench.steps("r")[0].learner.unwrap().teacher_kl != 0.0);
 }

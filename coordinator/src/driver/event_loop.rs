@@ -30,7 +30,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use tina_base::{GroupId, RoundId, Version};
 use tina_config::RunConfig;
-use tina_data::{PromptFrame, SftSchedule};
+use tina_data::{PromptFrame, SftSchedule, TeacherPrompts};
 use tina_environment::ModelCall;
 use tina_exploration::{Exploration, ScoringInputs};
 use tina_model::Tokenizer;
@@ -134,6 +134,7 @@ pub(super) struct EventLoop {
     /// completed before it was resumed.
     improvement: Option<(String, u64)>,
     prompts: Prompts,
+    teacher_prompts: Option<TeacherPrompts>,
     sft_schedule: SftSchedule,
     episodes: Option<Episodes>,
     /// The program that requests each step, if there is one.

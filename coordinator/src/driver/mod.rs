@@ -39,6 +39,7 @@ mod round_tasks;
 mod save_schedule;
 mod shutdown;
 mod suites;
+mod teacher;
 mod thread_shares;
 
 use std::sync::Arc;
@@ -49,7 +50,7 @@ use tina_net::{adapters::AdapterStore, refusals::RefusalLog};
 use tina_prepare::prompt_prefixes;
 use tina_proto::v1;
 use tina_run::{
-    folder::{RunFolder, TEACHER_ADAPTER},
+    folder::RunFolder,
     journal::{Journal, ResumeState},
 };
 use tokio::{
@@ -97,7 +98,7 @@ pub(crate) fn drive(
         let failed = |error: &CoordinatorError| record.record_failed_start(&folder, error);
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
-        let spec = run_spec(&prepared, &folder, &resumed.run_id, longest, prefixes);
+        let spec = run_spec(&prepared, &folder, &resumed, longest, prefixes);
         let shared = shared_state(&prepared, spec, inbound, reports, &record, journal.clone());
         let mut launcher = Launcher::new(&prepared, &folder, &resumed.run_id, &services);
         let processes = launcher.processes(&prepared).inspect_err(failed)?;
@@ -244,19 +245,19 @@ fn shared_state(
 fn run_spec(
     prepared: &PreparedRun,
     folder: &RunFolder,
-    run_id: &str,
+    resumed: &ResumeState,
     max_sequence_tokens: u32,
     prefixes: PromptPrefixes,
 ) -> v1::RunSpec {
     v1::RunSpec {
-        run_id: run_id.to_owned(),
+        run_id: resumed.run_id.clone(),
         config: prepared.config_of_processes().to_toml(),
         probe_tokens: plan::probe(prepared),
         max_sequence_tokens,
         run_dir: folder.path().display().to_string(),
         policy_beginning: prefixes.policy,
         teacher_beginning: prefixes.teacher,
-        teacher: teacher_identity(prepared, folder),
+        teacher: teacher::identity(prepared, folder, resumed),
         suite_digests: prepared
             .data
             .suites()
@@ -264,16 +265,6 @@ fn run_spec(
             .map(|suite| suite.digest.clone())
             .collect(),
     }
-}
-
-fn teacher_identity(prepared: &PreparedRun, folder: &RunFolder) -> Option<v1::TeacherIdentity> {
-    let [model, adapter] = prepared.training()?.record.origin.teacher_digests.clone();
-    let copy = folder.path().join(TEACHER_ADAPTER).display().to_string();
-    prepared.config.has_teacher().then(|| v1::TeacherIdentity {
-        model_digest: model,
-        adapter_copy: adapter.is_some().then_some(copy),
-        adapter_digest: adapter,
-    })
 }
 
 /// Opens the run's journal, which reports each commit or error to `results`.

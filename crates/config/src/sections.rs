@@ -820,7 +820,8 @@ section! {
         key_env: Option<String> = None;
         /// Context distillation: a system message that only the teacher sees, in place of
         /// data.system_prompt. The policy learns to follow its instructions, hints or examples
-        /// without seeing them. A prompt that has its own system message keeps it.
+        /// without seeing them. `{answer}` becomes the reference answer, and any other placeholder the
+        /// row's field of that name. A prompt that has its own system message keeps it, after this one.
         system_prompt: Option<String> = None;
         /// Minimise a divergence between the next-token distributions, over the teacher's `top_k`
         /// likeliest tokens and the remaining probability. Unset: only the sampled token is compared,

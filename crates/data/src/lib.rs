@@ -78,6 +78,7 @@ pub use prompts::{
     question_template::{QuestionTemplate, QuestionTemplateError},
     render::{PromptRenderer, TEMPLATE_TIME, read_chat_template},
     stored_prompts::{prompts_from_json, prompts_to_json},
+    teacher_prompt::{TeacherPromptError, TeacherPrompts},
 };
 pub use repairs::Repairs;
 pub use sources::{

@@ -11,7 +11,7 @@ use tina_model_files::{ChatTemplate, ModelConfig, TextModel, Tokenizer};
 use super::*;
 use crate::{prompts::prepared::PreparedPrompts, sources::spec::Sources};
 
-fn config(sets: &[&str]) -> RunConfig {
+pub(crate) fn config(sets: &[&str]) -> RunConfig {
     let text = "[run]\nname = \"t\"\n[model]\nsource = \"hf:a/b\"\n\
                 [data]\nsource = \"arithmetic:addmix\"\n[[reward]]\nkind = \"numeric\"\n";
     let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
@@ -19,7 +19,7 @@ fn config(sets: &[&str]) -> RunConfig {
 }
 
 /// Builds a model with one token per ASCII character and a chat template that adds nothing.
-fn model() -> TextModel {
+pub(crate) fn model() -> TextModel {
     let config = json!({
         "model_type": "llama", "vocab_size": 128, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1,
         "num_attention_heads": 1, "max_position_embeddings": 1000, "rms_norm_eps": 1e-5,

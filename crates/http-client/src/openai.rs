@@ -3,10 +3,9 @@
 use std::{
     env, fmt,
     sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        Condvar, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    thread,
     time::{Duration, Instant},
 };
 
@@ -32,6 +31,10 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The minimum time between two warnings about retries.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// A server counts as down once a request has had no answer for this long, and for [`SILENCE_FACTOR`]
+/// times as long as its slowest answer took.
+const MAX_SILENCE: Duration = Duration::from_secs(20);
+const SILENCE_FACTOR: u32 = 3;
 /// The number of characters of a malformed response that its error message shows.
 const SHOWN_OF_RESPONSE: usize = 100;
 
@@ -96,6 +99,23 @@ impl ServerError {
     }
 }
 
+/// Why a caller is still waiting for a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// The request has failed, and is being retried.
+    Failing,
+    /// The request has had no answer for this long.
+    Silent(Duration),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum RequestState {
+    #[default]
+    Idle,
+    Sent(Instant),
+    Retrying,
+}
+
 pub struct OpenAiServer {
     /// The base URL, including `/v1`.
     base: String,
@@ -112,6 +132,11 @@ pub struct OpenAiServer {
     warned: Mutex<Option<Instant>>,
     /// This gets each such warning, besides the log.
     on_warning: fn(String),
+    state: Mutex<RequestState>,
+    slowest_answer_ms: AtomicU64,
+    has_given_up: Mutex<bool>,
+    /// This ends the pauses between retries early.
+    on_give_up: Condvar,
 }
 
 impl fmt::Display for OpenAiServer {
@@ -170,6 +195,10 @@ impl OpenAiServer {
             is_sglang: AtomicBool::new(false),
             warned: Mutex::default(),
             on_warning: drop,
+            state: Mutex::default(),
+            slowest_answer_ms: AtomicU64::new(0),
+            has_given_up: Mutex::new(false),
+            on_give_up: Condvar::new(),
         })
     }
 
@@ -190,6 +219,35 @@ impl OpenAiServer {
     /// Passes the warnings about retries to `on_warning`, for a process whose log nobody watches.
     pub fn with_warnings_to(self, on_warning: fn(String)) -> Self {
         Self { on_warning, ..self }
+    }
+
+    /// Tells another thread why a request hasn't returned. The client must have one request at a time.
+    pub fn outage(&self) -> Option<Outage> {
+        let slowest = Duration::from_millis(self.slowest_answer_ms.load(Relaxed));
+        let limit = MAX_SILENCE.max(SILENCE_FACTOR * slowest);
+        match *self.state.lock().unwrap_or_else(PoisonError::into_inner) {
+            RequestState::Sent(at) if at.elapsed() >= limit => Some(Outage::Silent(at.elapsed())),
+            RequestState::Idle | RequestState::Sent(_) => None,
+            RequestState::Retrying => Some(Outage::Failing),
+        }
+    }
+
+    fn set_state(&self, state: RequestState) {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+
+    /// From now on no request is retried, and one that waits for its retry fails at once.
+    pub fn give_up(&self) {
+        *(self.has_given_up.lock()).unwrap_or_else(PoisonError::into_inner) = true;
+        self.on_give_up.notify_all();
+    }
+
+    /// Returns false, without waiting any longer, if the caller gives up.
+    fn wait_for_retry(&self, wait: Duration) -> bool {
+        let has_given_up = (self.has_given_up.lock()).unwrap_or_else(PoisonError::into_inner);
+        let waited =
+            (self.on_give_up).wait_timeout_while(has_given_up, wait, |given_up| !*given_up);
+        !*waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
     /// Requests a chat completion. If the server rejects an optional field, this and all later
@@ -234,10 +292,21 @@ impl OpenAiServer {
         if let Some(model) = &self.model {
             body["model"] = json!(model);
         }
-        let body = body.to_string();
+        self.set_state(RequestState::Sent(Instant::now()));
+        let outcome = self.post_with_retries(url, &body.to_string(), parse);
+        self.set_state(RequestState::Idle);
+        outcome
+    }
+
+    fn post_with_retries<T>(
+        &self,
+        url: &str,
+        body: &str,
+        parse: fn(&ResponseBody<'_>) -> Result<T, RequestError>,
+    ) -> Result<T, ServerError> {
         let (began, mut pause) = (Instant::now(), self.pause);
         loop {
-            let error = match self.post(url, &body).and_then(|response| parse(&response)) {
+            let error = match self.post(url, body).and_then(|response| parse(&response)) {
                 Err(error) if error.is_transient() => error,
                 outcome => return Ok(outcome?),
             };
@@ -246,7 +315,10 @@ impl OpenAiServer {
                 return Err(error.into());
             }
             self.report_retry(&error, wait);
-            thread::sleep(wait);
+            self.set_state(RequestState::Retrying);
+            if !self.wait_for_retry(wait) {
+                return Err(error.into());
+            }
             pause = MAX_BACKOFF.min(2 * pause);
         }
     }
@@ -271,8 +343,11 @@ impl OpenAiServer {
         if let Some(key) = &self.key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
+        let sent = Instant::now();
         let response = request.send(body);
         let response = response.map_err(|error| RequestError::new(url, error))?;
+        let milliseconds = sent.elapsed().as_millis() as u64;
+        self.slowest_answer_ms.fetch_max(milliseconds, Relaxed);
         let status = response.status();
         let retry_after = retry_after(status.as_u16(), response.headers());
         let text = body_text(url, response)?;
@@ -298,9 +373,11 @@ impl OpenAiServer {
             index: usize,
             logprobs: ScoredText,
         }
-        // vLLM rejects `max_tokens = 0`, so generate one unused token.
+        // Not every server accepts `max_tokens = 0`, so one token is generated. vLLM may have been started
+        // with a flag that writes `token_id:N` in place of a token's text.
         let request = json!({
             "prompt": texts, "echo": true, "logprobs": 1, "max_tokens": 1, "temperature": 0,
+            "return_tokens_as_token_ids": false,
         });
         let mut response = self.request("completions", request)?;
         let choices: Result<Vec<Choice>, _> = serde_json::from_value(response["choices"].take());
@@ -493,6 +570,17 @@ mod tests {
         assert_eq!(attempts(429, 86_400), 1);
         // With this header, credit is only reserved, and not spent.
         assert_eq!(attempts(NO_CREDIT, 0), 2);
+    }
+
+    #[test]
+    fn silence_is_an_outage_unless_the_server_has_been_that_slow() {
+        let server = server("http://h");
+        server.set_state(RequestState::Sent(
+            Instant::now().checked_sub(MAX_SILENCE).unwrap(),
+        ));
+        assert!(matches!(server.outage(), Some(Outage::Silent(_))));
+        server.slowest_answer_ms.store(100_000, Relaxed);
+        assert_eq!(server.outage(), None);
     }
 
     #[test]

@@ -80,7 +80,7 @@ impl Tokenizer {
     }
 
     /// Returns the tokens that are never merged with other text, in the order of their ids.
-    pub(crate) fn added_tokens(&self) -> Vec<(u32, &str)> {
+    pub fn added_tokens(&self) -> Vec<(u32, &str)> {
         let added = self.inner.get_added_vocabulary().get_added_tokens_decoder();
         let mut tokens: Vec<(u32, &str)> = added
             .iter()

@@ -135,6 +135,24 @@ impl EarlierStart {
         self.kept_teacher_adapter(config).or(given)
     }
 
+    /// Whether the run has already trained, and `config` names the same teacher.
+    fn has_teacher_of(&self, config: &RunConfig) -> bool {
+        let is_same = |earlier: &RunConfig| {
+            let (was, is) = (&earlier.teacher, &config.teacher);
+            was.url == is.url && was.model == is.model
+        };
+        self.steps_done > 0 && self.settings.latest().is_some_and(is_same)
+    }
+
+    /// Returns [`Origin::fills_teacher_prompt`] for a start with `config`.
+    fn fills_teacher_prompt(&self, config: &RunConfig) -> bool {
+        let prompt = &config.teacher.system_prompt;
+        let is_kept = |earlier: &RunConfig| earlier.teacher.system_prompt == *prompt;
+        prompt.is_none()
+            || !self.settings.latest().is_some_and(is_kept)
+            || (self.origin.as_ref()).is_some_and(|origin| origin.fills_teacher_prompt)
+    }
+
     fn template_dialect(&self) -> TemplateDialect {
         match self.dataset_digest {
             Some(_) => Origin::template_dialect(self.origin.as_ref()),
@@ -222,24 +240,37 @@ impl Inputs {
         let mut text = tina_model::open_text_in_dialect(&source, earlier.template_dialect())
             .map_err(model_error(&config))?;
         teacher::check(&config, &text)?;
+        if !earlier.has_teacher_of(&config) {
+            teacher::check_added_tokens(&config, &text)?;
+        }
         let base_model = text.clone();
         let renderer = PromptRenderer::new(&config, &mut text)?;
         let begun_with = EarlierExamples {
             file: earlier.examples_file.as_deref(),
             digest: earlier.dataset_digest.as_deref(),
         };
-        let data = Dataset::for_run(&config, &renderer, &note, begun_with)
+        let fills_teacher_prompt = earlier.fills_teacher_prompt(&config);
+        let mut data_config = config.clone();
+        if !fills_teacher_prompt {
+            // Its braces are text, so they must not make the dataset keep its rows.
+            data_config.teacher.system_prompt = Some(String::new());
+        }
+        let data = Dataset::for_run(&data_config, &renderer, &note, begun_with)
             .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
         // A run that has begun goes on, with a warning.
         if earlier.dataset_digest.is_none() {
             tina_data::require_readable_replies(&config, &text, &base_model, &data)?;
         }
-        teacher::check_system_prompt(&config, &text, &data, earlier.settings.latest())?.map(&note);
+        if fills_teacher_prompt {
+            teacher::check_system_prompt(&config, &text, &data)?;
+        } else {
+            teacher::unprompted_note(&config, &text, &data)?.map(&note);
+        }
         let data = data.with_suites(&config, &base_model)?;
         let own_template = base_model.chat.as_ref();
         let teacher = earlier.teacher_adapter(&config);
         let teacher = teacher.and_then(|folder| TeacherAdapter::read(&folder));
-        let record = RunRecord::new(
+        let mut record = RunRecord::new(
             &config,
             commits,
             own_template,
@@ -248,6 +279,7 @@ impl Inputs {
             teacher,
             earlier.origin,
         )?;
+        record.origin.fills_teacher_prompt = fills_teacher_prompt;
         Ok(Self {
             config,
             text,

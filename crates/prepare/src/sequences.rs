@@ -123,7 +123,7 @@ pub fn check_sequences(
         let lora = LoraConfig::from(&config.lora);
         lora.targets(&text.config)
             .map_err(SequenceError::LoraTargets)?;
-        teacher::check_context(config, text, longest as usize)?;
+        teacher::check_context(config, text, data, longest as usize)?;
     }
     Ok(longest)
 }

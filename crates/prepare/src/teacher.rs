@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tina_config::{PromptPrefixes, RunConfig, TeacherSection};
-use tina_data::Dataset;
+use tina_data::{Dataset, Prompt, TeacherPromptError, TeacherPrompts};
 use tina_http_client::openai::{
     MissingKey, OpenAiServer, PromptedText, ServerError, TopTokensRequest,
 };
@@ -13,6 +13,9 @@ use tina_model::{ChatMessage, ModelError, ModelSource, TextModel};
 /// The number of tokens, spread evenly over the vocabulary, that are compared with a teacher
 /// server's tokenizer.
 const COMPARED_TOKENS: usize = 64;
+
+/// A server is sent its added tokens in texts of this length, which fit into any context.
+const ADDED_TOKENS_PER_TEXT: usize = 64;
 
 /// The length of the text with which a server is asked for its top tokens before the run.
 const PROBE_TOKENS: usize = 4;
@@ -42,16 +45,22 @@ pub enum TeacherError {
          with `--max-logprobs {k}`, lower teacher.top_k, or remove it to compare only the sampled tokens"
     )]
     TopTokens { k: usize, source: Box<ServerError> },
-    #[error("teacher.system_prompt: needs a chat template, but this run's prompts are plain text")]
-    NoChatTemplate,
     #[error(
-        "teacher.system_prompt: the teacher would never see it, because every training prompt has a system \
-         message of its own. Remove those messages from the dataset, and put their text into \
-         data.system_prompt and teacher.system_prompt"
+        "teacher.url: token {id} is {own:?} in model.source, but {theirs:?} on the server, which would misread \
+         it; serve a model with the same special tokens"
     )]
-    UnusedSystemPrompt,
+    AddedToken {
+        id: u32,
+        own: String,
+        theirs: String,
+    },
+    #[error(
+        "teacher.url: the server gives its likeliest token a log-prob of {0}, which no distribution does, so \
+         it probably returns logits; with vLLM, remove `--logprobs-mode`"
+    )]
+    NotNormalized(f32),
     #[error("teacher.system_prompt: {0}")]
-    SystemPrompt(#[source] ModelError),
+    SystemPrompt(#[from] TeacherPromptError),
     #[error(
         "sequences can have {tokens} tokens, but the teacher's context length is {context}; lower \
          sampling.max_tokens, or shorten teacher.system_prompt"
@@ -81,6 +90,7 @@ fn open(source: &str) -> Result<TextModel, TeacherError> {
 pub(crate) fn check_context(
     config: &RunConfig,
     text: &TextModel,
+    data: &Dataset,
     longest: usize,
 ) -> Result<(), TeacherError> {
     let tokens = longest + prompt_prefixes(config, text)?.teacher.len();
@@ -91,23 +101,78 @@ pub(crate) fn check_context(
         Some(source) => open(source)?.config.max_positions,
         None => text.config.max_positions,
     };
+    let tokens = tokens.max(longest_with_fields(config, text, data, longest, context));
     if tokens > context {
         return Err(TeacherError::Context { tokens, context });
     }
     Ok(())
 }
 
-/// Counts the training prompts that don't get `teacher.system_prompt`, and returns a note if there are
-/// some. Fails if none gets it, unless the run has `begun_with` that prompt.
+/// Returns the teacher's longest sequence among those that may exceed `context`. [`check_system_prompt`]
+/// reports the examples that have no prompt for the teacher.
+fn longest_with_fields(
+    config: &RunConfig,
+    text: &TextModel,
+    data: &Dataset,
+    longest: usize,
+    context: usize,
+) -> usize {
+    let Ok(Some(prompts)) = TeacherPrompts::new(config, text) else {
+        return 0;
+    };
+    let after_prompt = if config.has_environment() {
+        longest
+    } else {
+        config.max_tokens() as usize
+    };
+
+    let mut most = 0;
+    for example in data.train() {
+        // A token has at least one byte, so a short text needs no tokenizing.
+        if let Ok(prompt) = known_prompt(config, &prompts, &example)
+            && prompt.len() + after_prompt > context
+            && let Ok(tokens) = text.tokenizer.encode(&prompt)
+        {
+            most = most.max(tokens.len() + after_prompt);
+        }
+    }
+    most
+}
+
+/// Returns as much of the teacher's prompt as is known before the run. An environment writes the rest.
+fn known_prompt(
+    config: &RunConfig,
+    prompts: &TeacherPrompts,
+    example: &Prompt,
+) -> Result<String, TeacherPromptError> {
+    if config.has_environment() {
+        return prompts.text(example, prompts.usual_start());
+    }
+    prompts.text(example, &example.text)
+}
+
+/// Fails unless the teacher gets `teacher.system_prompt` for every training example.
 pub(crate) fn check_system_prompt(
     config: &RunConfig,
     text: &TextModel,
     data: &Dataset,
-    begun_with: Option<&RunConfig>,
+) -> Result<(), TeacherError> {
+    if let Some(prompts) = TeacherPrompts::new(config, text)? {
+        for example in data.train() {
+            known_prompt(config, &prompts, &example)?;
+        }
+    }
+    Ok(())
+}
+
+/// Counts the training prompts that don't get `teacher.system_prompt` in a run that an earlier release began.
+pub(crate) fn unprompted_note(
+    config: &RunConfig,
+    text: &TextModel,
+    data: &Dataset,
 ) -> Result<Option<String>, TeacherError> {
-    let system_prompt = &config.teacher.system_prompt;
     // An environment writes its own prompts.
-    if system_prompt.is_none() || config.has_environment() {
+    if config.has_environment() {
         return Ok(None);
     }
 
@@ -116,18 +181,13 @@ pub(crate) fn check_system_prompt(
     let missed = prompts
         .filter(|prompt| !prompt.tokens.starts_with(&prefixes.policy))
         .count();
-    if missed == 0 {
-        return Ok(None);
-    }
-    let is_new = begun_with.is_none_or(|earlier| earlier.teacher.system_prompt != *system_prompt);
-    if is_new && missed == data.train_len() {
-        return Err(TeacherError::UnusedSystemPrompt);
-    }
-    Ok(Some(format!(
-        "{missed} of {} training prompts have a system message of their own, which the teacher sees in \
-         place of teacher.system_prompt",
-        data.train_len()
-    )))
+    Ok((missed > 0).then(|| {
+        format!(
+            "{missed} of {} training prompts have a system message of their own, which the teacher sees in \
+             place of teacher.system_prompt, as when the run began. A new run gives it both",
+            data.train_len()
+        )
+    }))
 }
 
 /// Checks that a teacher's model can score the tokens of the policy, whose model is `text`.
@@ -143,14 +203,55 @@ pub fn check_teacher_model(text: &TextModel, teacher: &TextModel) -> Result<(), 
     Ok(())
 }
 
-/// Checks a teacher server's vocabulary by comparing the text of a few tokens. The API doesn't
-/// expose the stop tokens, so they can't be checked. With `teacher.top_k`, it also sends a request
-/// like the learner's.
-fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result<(), TeacherError> {
+fn connect(url: &str, teacher: &TeacherSection) -> Result<OpenAiServer, TeacherError> {
     let server = OpenAiServer::new(url, teacher.model.as_deref(), teacher.key_env.as_deref());
     let server = server.map_err(TeacherError::ApiKey)?;
-    let server = server.with_timeout(Duration::ZERO);
+    Ok(server.with_timeout(Duration::ZERO))
+}
 
+/// Compares every added token with a teacher server's. Models with the same vocabulary can differ in
+/// these alone, as Qwen2.5 and its DeepSeek-R1 distillations do.
+pub(crate) fn check_added_tokens(config: &RunConfig, text: &TextModel) -> Result<(), TeacherError> {
+    let Some(url) = &config.teacher.url else {
+        return Ok(());
+    };
+    let mut added = text.tokenizer.added_tokens();
+    added.retain(|(id, own)| (*id as usize) < text.config.vocab_size && !own.trim().is_empty());
+    if added.is_empty() {
+        return Ok(());
+    }
+
+    let parts = added.chunks(ADDED_TOKENS_PER_TEXT);
+    let ids = |part: &[(u32, &str)]| Vec::from_iter(part.iter().map(|(id, _)| *id));
+    let scored = connect(url, &config.teacher)?.score(&Vec::from_iter(parts.clone().map(ids)));
+    let scored = scored.map_err(|error| TeacherError::Server(Box::new(error)))?;
+
+    let texts = parts.zip(&scored);
+    let mut pairs =
+        Vec::from_iter(texts.flat_map(|(part, scored)| part.iter().zip(&scored.tokens)));
+    // A server that shows no special token at all has left them out, and doesn't lack them.
+    let is_special = |id: u32| text.tokenizer.special_text(id).is_some();
+    if (pairs.iter()).all(|((id, _), theirs)| !is_special(*id) || theirs.is_empty()) {
+        pairs.retain(|((id, _), _)| !is_special(*id));
+    }
+    for ((id, own), theirs) in pairs {
+        // A tokenizer's decoder may turn a token's `▁` into a space.
+        let decoded = text.tokenizer.decode(&[*id], false).unwrap_or_default();
+        if ![own.trim(), decoded.trim()].contains(&theirs.trim()) {
+            return Err(TeacherError::AddedToken {
+                id: *id,
+                own: (*own).to_owned(),
+                theirs: theirs.clone(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Checks a teacher server's vocabulary by comparing the text of a few tokens. With `teacher.top_k`, it
+/// also sends a request like the learner's.
+fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result<(), TeacherError> {
+    let server = connect(url, teacher)?;
     let vocabulary = text.config.vocab_size;
     let tokens = (0..vocabulary as u32).step_by(vocabulary.div_ceil(COMPARED_TOKENS));
     // Skip partial UTF-8 sequences and blank tokens, because servers render them in different ways.
@@ -169,6 +270,15 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
         .filter(|(own, theirs)| own.trim() == theirs.trim());
     if 2 * same.count() < pairs.len() {
         return Err(TeacherError::ServerVocabulary);
+    }
+
+    // The server has generated its likeliest token, which is at least as likely as the average one. Its
+    // vocabulary may have more padding.
+    let generated = scored[0].logprobs.get(tokens.len()).copied().flatten();
+    if let Some(logprob) = generated
+        && logprob < -(2.0 * vocabulary as f32).ln()
+    {
+        return Err(TeacherError::NotNormalized(logprob));
     }
 
     let Some(k) = teacher.top_k else {
@@ -192,8 +302,8 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
     }
 }
 
-/// Renders the start of the prompt for the policy and for the teacher. `text` must have the run's chat
-/// template.
+/// Renders the start of the prompt for the policy and for the teacher, by which the runs of earlier releases
+/// give the teacher its prompt. `text` must have the run's chat template.
 pub fn prompt_prefixes(
     config: &RunConfig,
     text: &TextModel,
@@ -202,7 +312,7 @@ pub fn prompt_prefixes(
         return Ok(PromptPrefixes::default());
     };
     let Some(template) = &text.chat else {
-        return Err(TeacherError::NoChatTemplate);
+        return Err(TeacherPromptError::NoChatTemplate.into());
     };
     let render = |system: Option<&str>| {
         let system = system.map(ChatMessage::system);
@@ -210,7 +320,7 @@ pub fn prompt_prefixes(
         let tokens = template
             .render(&turns, true)
             .and_then(|text_of| text.tokenizer.encode(&text_of));
-        tokens.map_err(TeacherError::SystemPrompt)
+        tokens.map_err(TeacherPromptError::Model)
     };
     let mut policy = render(config.data.system_prompt.as_deref())?;
     let mut teacher = render(Some(system))?;

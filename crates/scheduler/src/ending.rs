@@ -131,7 +131,8 @@ impl Scheduler {
     }
 
     /// Whether a stop was requested, and the step in progress at that time has finished or has to
-    /// wait: for an evaluation, which no longer opens, or for a process that may never connect.
+    /// wait: for an evaluation, which no longer opens, for a process that may never connect, or for
+    /// a teacher that is down.
     pub(super) fn has_stopped(&self) -> bool {
         let Some(last) = self.stop_request.map(|request| request.last_step) else {
             return false;
@@ -139,7 +140,9 @@ impl Scheduler {
         let can_finish = self.rounds.open.contains_key(&RoundId::train(last))
             && last <= self.plan.steps
             && !self.done.eval_is_due(&self.plan);
-        (self.batch.is_none() && !can_finish) || self.awaits_connection()
+        let awaits_teacher =
+            (self.learner.as_ref()).is_some_and(|one| one.busy && one.heartbeat.awaits_teacher);
+        (self.batch.is_none() && !can_finish) || self.awaits_connection() || awaits_teacher
     }
 
     /// Whether the next step or evaluation waits for a worker or a learner that isn't connected.

@@ -55,6 +55,9 @@ pub struct TrainingSequence {
     pub base_logprobs: Option<Arc<[f32]>>,
     /// The teacher's top tokens at each target, for [`Distillation`](crate::loss::Distillation).
     pub teacher: Option<Arc<TeacherLogProbs>>,
+    /// What a teacher reads in place of `prompt`. The trainer itself doesn't use it.
+    #[serde(skip)]
+    pub teacher_prompt: Option<Arc<[u32]>>,
 }
 
 /// A span of tokens that was sampled with constrained decoding.
@@ -128,6 +131,7 @@ impl TrainingSequence {
             start_logprobs: None,
             base_logprobs: None,
             teacher: None,
+            teacher_prompt: None,
         }
     }
 

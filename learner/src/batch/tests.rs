@@ -42,6 +42,7 @@ fn group(id: u64) -> TrainingGroup {
         held_out: false,
         imitated: false,
         entropy_coef: 0.0,
+        teacher_prompts: Vec::new(),
         prompt_tokens: vec![1, 2, 3],
         completions: vec![completion(id, 1, &[4, 5]), completion(id, 0, &[6])],
         params: Some(SamplingParams {

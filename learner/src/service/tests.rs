@@ -131,6 +131,7 @@ fn wire(batch: &Batch) -> Vec<TrainingGroup> {
         held_out: false,
         imitated: false,
         entropy_coef: 0.0,
+        teacher_prompts: Vec::new(),
         prompt_tokens: group.samples[0].sequences[0].prompt.to_vec(),
         completions: group
             .samples

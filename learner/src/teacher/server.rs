@@ -7,7 +7,7 @@ use tina_http_client::openai::{OpenAiServer, PromptedText, TopToken, TopTokensRe
 use tina_model::{TopK, kernels::operations};
 use tina_trainer::{TrainError, Trainer, TrainingSequence};
 
-use super::begin_progress;
+use super::{UnfitTeacher, begin_progress};
 use crate::error::LearnerError;
 
 /// The batch size of requests to a teacher server. It is small so that responses arrive quickly.
@@ -19,6 +19,27 @@ const TOP_K_TOKENS_PER_REQUEST: usize = 4096;
 
 /// The probability of the other tokens is 1 minus that of the top k, so anything less is rounding.
 const MIN_REST_PROBABILITY: f64 = 1e-6;
+
+/// SGLang's context must have room for this many tokens after a text, and vLLM's for one.
+pub(super) const SPARE_TOKENS: usize = 7;
+
+/// Has the server score a text of `tokens` tokens, which repeats `sequence`. Otherwise a short context,
+/// or a lack of memory for prompt log-probs, would only show once completions have grown.
+pub(super) fn check_longest(
+    server: &OpenAiServer,
+    sequence: &TrainingSequence,
+    tokens: usize,
+) -> Result<(), UnfitTeacher> {
+    let repeated = sequence.prompt.iter().chain(&*sequence.tokens).cycle();
+    let scored = server.score(&[repeated.take(tokens).copied().collect()]);
+    operations::record();
+    scored
+        .map(drop)
+        .map_err(|error| UnfitTeacher::LongestSequence {
+            tokens,
+            source: Box::new(error),
+        })
+}
 
 /// Requests the teacher's log-probs for the trained tokens of each sequence from a server.
 pub(super) fn logprobs(

@@ -28,6 +28,7 @@ fn run_with_teacher(
             adapter: adapter.map(|adapter| for_ranks(adapter).unwrap()),
         }),
         settings: teacher,
+        is_end_unchecked: AtomicBool::new(false),
     }));
     let mut batch = batch(&decoder(), run.trainer.adapter(), &run.version);
     for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {

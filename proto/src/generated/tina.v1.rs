@@ -13,7 +13,7 @@ pub struct PolicyVersion {
 }
 /// Everything that a rollout worker or learner must know about the run. The coordinator sends it in
 /// Welcome, so a role needs only the coordinator's address to start.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RunSpec {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
@@ -33,7 +33,7 @@ pub struct RunSpec {
     pub run_dir: ::prost::alloc::string::String,
     /// For context distillation (teacher.system_prompt): the teacher sees each prompt with the prefix
     /// `policy_beginning` replaced by `teacher_beginning`. Both are empty if it sees the same prompts
-    /// as the policy.
+    /// as the policy. TrainingGroup.teacher_prompts takes precedence.
     #[prost(uint32, repeated, tag = "6")]
     pub policy_beginning: ::prost::alloc::vec::Vec<u32>,
     #[prost(uint32, repeated, tag = "7")]
@@ -48,7 +48,7 @@ pub struct RunSpec {
 }
 /// The teacher that the run began with. A learner refuses other weights. A digest is unset if the
 /// coordinator's machine lacks the files, or if they are pinned to a commit on the Hub.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TeacherIdentity {
     /// The digest of teacher.source.
     #[prost(string, optional, tag = "1")]
@@ -59,6 +59,32 @@ pub struct TeacherIdentity {
     /// The folder with the run's copy of that adapter, on the coordinator's machine.
     #[prost(string, optional, tag = "3")]
     pub adapter_copy: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "4")]
+    pub proof: ::core::option::Option<TeacherProof>,
+}
+/// What the learner checks before it trains towards the teacher.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TeacherProof {
+    /// The first step that this run trains with the teacher. The teacher is tried on its completions.
+    #[prost(uint64, tag = "1")]
+    pub step: u64,
+    /// The tokens that end a completion, and those with which the teacher may end one.
+    #[prost(message, repeated, tag = "2")]
+    pub end_tokens: ::prost::alloc::vec::Vec<EndToken>,
+    /// The digest of the model that teacher.adapter was trained on. It is unset if that is unknown, or
+    /// once the run has trained a step.
+    #[prost(string, optional, tag = "3")]
+    pub adapter_base_digest: ::core::option::Option<::prost::alloc::string::String>,
+    /// The policy's longest sequence in training. Evaluations may have longer ones.
+    #[prost(uint32, tag = "4")]
+    pub longest_sequence: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndToken {
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SamplingParams {
@@ -397,7 +423,7 @@ pub mod worker_command {
         Refused(super::WorkerRefused),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerWelcome {
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<RunSpec>,
@@ -869,6 +895,9 @@ pub struct LearnerHeartbeat {
     /// As in WorkerHeartbeat, including those of the other ranks.
     #[prost(string, repeated, tag = "6")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The step can't go on, because the teacher's server fails or doesn't answer.
+    #[prost(bool, tag = "7")]
+    pub awaits_teacher: bool,
 }
 /// The learner can't go on; the message says why and what to do.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1037,7 +1066,7 @@ pub mod learner_command {
         SendAdapter(super::SendAdapter),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LearnerWelcome {
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<RunSpec>,
@@ -1098,6 +1127,17 @@ pub struct TrainingGroup {
     /// The part of algorithm.entropy_bonus that this group gets.
     #[prost(double, tag = "7")]
     pub entropy_coef: f64,
+    /// With teacher.system_prompt, what the teacher reads in place of each prompt of the group. The
+    /// conversations of its episodes may have several.
+    #[prost(message, repeated, tag = "8")]
+    pub teacher_prompts: ::prost::alloc::vec::Vec<TeacherPrompt>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TeacherPrompt {
+    #[prost(uint32, repeated, tag = "1")]
+    pub policy_tokens: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, repeated, tag = "2")]
+    pub teacher_tokens: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TrainingCompletion {
@@ -2414,7 +2454,7 @@ pub struct RankFrame {
     #[prost(bool, tag = "2")]
     pub is_last: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankWelcome {
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<RunSpec>,

@@ -174,6 +174,13 @@ fn the_recipes_pay_nothing_for_a_guess_in_a_thought_without_its_tag() {
 fn slow_every_recipe_takes_a_step() {
     let bench = Bench::new();
     Scripted::new(Template::Opened, TagTokens::Added).write(&bench, &CORRECT);
+    // A teacher must differ from its student. This one is less sure of the same reply.
+    bench.copy("model", "teacher");
+    let file = bench.path("teacher/config.json");
+    let mut shape: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    shape["rms_norm_eps"] = json!(0.05);
+    fs::write(file, shape.to_string()).unwrap();
+
     // The row has the fields of every recipe's dataset.
     let row = |number| {
         let question = format!("{} - {number}?", number + 4);
@@ -192,7 +199,7 @@ fn slow_every_recipe_takes_a_step() {
         let name = recipe.file_stem().unwrap().to_str().unwrap();
         let mut options = vec!["--device", "cpu"];
         if name.starts_with("distill") {
-            options.extend(["--set", "teacher.source=model"]);
+            options.extend(["--set", "teacher.source=teacher"]);
         }
         let summary = bench.up(name, &options).finish().summary();
         assert_eq!(summary["accuracy_after"], 1.0, "{name}");

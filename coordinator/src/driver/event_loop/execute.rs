@@ -4,6 +4,7 @@ use std::mem::take;
 
 use futures::future::try_join_all;
 use tina_base::{RoundId, SampleId, Version};
+use tina_prepare::TeacherError;
 use tina_proto::v1::{
     self, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
@@ -18,6 +19,7 @@ use super::{EventLoop, TaskResult, evaluation::must_follow_evaluation};
 use crate::driver::{
     batch::{self, StepBatch},
     provenance::prompt_hash,
+    teacher,
 };
 
 impl EventLoop {
@@ -286,6 +288,13 @@ impl EventLoop {
         let batch = self.current_batch(step, &groups);
         let mut record = batch.record();
         record.groups.extend(batch.held_out_groups());
+        let examples = batch.prompts;
+        if let Some(prompts) = &self.teacher_prompts
+            && self.config.stage(step).is_rl()
+            && let Err(error) = teacher::add_prompts(prompts, &mut record, &examples, &groups)
+        {
+            return self.fail(TeacherError::from(error).to_string());
+        }
         self.exploration
             .apply(&self.config, step, &mut record, &groups);
         self.add_prompts_to_provenance(step);

@@ -4,9 +4,10 @@ use std::{collections::VecDeque, mem::take, sync::Arc};
 
 use tina_base::threads;
 use tina_config::RunConfig;
-use tina_data::{PromptFrame, SftSchedule};
+use tina_data::{PromptFrame, SftSchedule, TeacherPrompts};
 use tina_exploration::{Exploration, ScoringInputs};
 use tina_model::TextModel;
+use tina_prepare::TeacherError;
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
 use tina_run::{
@@ -60,6 +61,7 @@ struct TrainingParts {
     settings: SettingsHistory,
     changes: LiveChanges,
     sft_schedule: SftSchedule,
+    teacher_prompts: Option<TeacherPrompts>,
     caller: Option<Caller>,
     advantage_function: Option<AdvantageFunction>,
     exploration: Exploration,
@@ -122,6 +124,10 @@ impl ModeParts {
                 let _ = events.send(crate::RunEvent::Note(text)); // There may be no subscriber.
             });
 
+        let mut teacher_prompts = None;
+        if origin.fills_teacher_prompt {
+            teacher_prompts = TeacherPrompts::new(config, text).map_err(TeacherError::from)?;
+        }
         let initial_adapter = origin.initial_adapter.as_ref();
         let input_warnings = provenance::warnings(config, &training);
         Ok(Self {
@@ -138,6 +144,7 @@ impl ModeParts {
                     ..LiveChanges::default()
                 },
                 sft_schedule: training.sft_schedule,
+                teacher_prompts,
                 caller: training.caller,
                 initial_model_digest: initial_adapter.and_then(|one| one.model_digest.clone()),
                 uploader: training
@@ -243,6 +250,7 @@ impl EventLoop {
             improvement: current_improvement(&folder.adapters()).map(|name| (name, done)),
             prompts: Prompts::new(&config, prepared.data, &text.stop_token_ids, write),
             sft_schedule: training.sft_schedule,
+            teacher_prompts: training.teacher_prompts,
             episodes,
             caller: training.caller,
             scorer: scorer.clone(),

@@ -263,7 +263,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, ExampleError>
 }
 
 /// Writes a field for a template. The items of a list are joined by commas, and a structure is JSON.
-fn placeholder_text(value: &Value, format: &RowFormat) -> Option<String> {
+pub(crate) fn placeholder_text(value: &Value, format: &RowFormat) -> Option<String> {
     if format.options.lists_in_templates && (value.is_array() || value.is_object()) {
         return Some(question(value).unwrap_or_else(|| value.to_string()));
     }

@@ -39,6 +39,14 @@ pub struct UnfilledPlaceholder {
 impl PromptTemplate {
     /// Parses a template. `{{` and `}}` are literal braces.
     pub fn parse(template: &str) -> Result<Self, TemplateError> {
+        let template = Self::parse_with_optional_fields(template)?;
+        if template.fields().next().is_none() {
+            return Err(TemplateError::NoPlaceholder);
+        }
+        Ok(template)
+    }
+
+    pub(crate) fn parse_with_optional_fields(template: &str) -> Result<Self, TemplateError> {
         let mut parts = Vec::new();
         let mut text = String::new();
         let mut chars = template.chars().peekable();
@@ -73,12 +81,6 @@ impl PromptTemplate {
         }
         if !text.is_empty() {
             parts.push(TemplateSegment::Text(text));
-        }
-        if !parts
-            .iter()
-            .any(|part| matches!(part, TemplateSegment::Field(_)))
-        {
-            return Err(TemplateError::NoPlaceholder);
         }
         Ok(Self { parts })
     }

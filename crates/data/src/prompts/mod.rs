@@ -1,7 +1,8 @@
 //! Converts examples to tokenized prompts, and stores them.
 //!
 //! - `render` applies the chat template and tokenizes, and `prompt_frame` undoes that.
-//!   `question_template` applies a run's prompt template at inference time.
+//!   `question_template` applies a run's prompt template at inference time. `teacher_prompt` adds
+//!   the teacher's system message.
 //! - `prompt_filter` deduplicates prompts and filters them by length, which gives the `prepared`
 //!   prompts. `near_duplicates` finds variants of held-out examples.
 //! - `packed` stores them compactly, `cache` keeps them on disk between commands, and
@@ -17,3 +18,4 @@ pub(crate) mod prompt_frame;
 pub(crate) mod question_template;
 pub(crate) mod render;
 pub(crate) mod stored_prompts;
+pub(crate) mod teacher_prompt;

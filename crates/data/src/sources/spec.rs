@@ -7,7 +7,8 @@ use tina_reward::Reward;
 
 use crate::{
     DataError, Example, Filter, PromptTemplate, ReaderOptions, RowFormat, RowReward, Source,
-    ToolReader, conversion::row_reward::rewards_need_rows, read_examples,
+    ToolReader, conversion::row_reward::rewards_need_rows,
+    prompts::teacher_prompt::teacher_needs_rows, read_examples,
 };
 
 /// The settings of one source, with defaults inherited from `[data]`.
@@ -159,6 +160,7 @@ impl SourceSpec {
                     .collect::<Result<_, _>>()?,
                 answers: *or(&own.answer, &data.answer),
                 keep_row: rewards_need_rows(config)
+                    || teacher_needs_rows(config)
                     || config.has_environment()
                     || config.sft.solution_field.is_some(),
                 is_task: config.has_environment(),

@@ -166,7 +166,7 @@ impl OpenAiServer {
         request: &TopTokensRequest<'_>,
     ) -> Result<Option<Vec<Positions>>, ServerError> {
         let prompts = Vec::from_iter(request.texts.iter().map(|text| &text.tokens));
-        // vLLM rejects `max_tokens = 0`, so one unused token is generated.
+        // vLLM rejects `max_tokens = 0` without `echo`, so one unused token is generated.
         let body = json!({
             "prompt": prompts, "prompt_logprobs": request.k, "max_tokens": 1, "temperature": 0,
         });
@@ -200,7 +200,7 @@ impl OpenAiServer {
             "top_logprobs_num": request.k,
         });
         // Only SGLang's OpenAI routes take the model `BASE:ADAPTER` to mean an adapter.
-        if let Some((_, adapter)) = self.model.as_ref().and_then(|name| name.rsplit_once(':')) {
+        if let Some((_, adapter)) = self.model.as_ref().and_then(|name| name.split_once(':')) {
             body["lora_path"] = json!(adapter);
         }
         let root = self.base.strip_suffix("/v1").unwrap_or(&self.base);

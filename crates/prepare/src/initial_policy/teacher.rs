@@ -2,19 +2,19 @@
 
 use std::{path::Path, sync::Arc};
 
-use tina_config::{FrozenPolicy, PromptPrefixes, RunConfig};
-use tina_data::Prompt;
+use tina_config::{FrozenPolicy, RunConfig};
+use tina_data::{Prompt, TeacherPrompts};
 use tina_model::{AdapterFolder, LoraConfig, TextModel};
 
 use super::{InitialAdapter, InitialPolicy, Measurement};
-use crate::{PrepareError, TeacherError, UnusableAdapter, prompt_prefixes};
+use crate::{PrepareError, TeacherError, UnusableAdapter};
 
 pub struct TeacherPolicy {
     /// The run's config, with the teacher's model and adapter in place of the student's.
     config: RunConfig,
     pub text: TextModel,
     adapter: Option<InitialAdapter>,
-    prefixes: PromptPrefixes,
+    prompts: Option<TeacherPrompts>,
 }
 
 impl TeacherPolicy {
@@ -49,7 +49,7 @@ impl TeacherPolicy {
 
         Ok(Some(Self {
             adapter: InitialAdapter::find(&config, &text.config, None)?,
-            prefixes: prompt_prefixes(run, student)?,
+            prompts: TeacherPrompts::new(run, student).map_err(TeacherError::from)?,
             config,
             text,
         }))
@@ -78,7 +78,9 @@ impl TeacherPolicy {
     /// Puts `teacher.system_prompt` into the tokens. Rewards still get the text that the student saw.
     fn own_prompt(&self, prompt: Arc<Prompt>) -> Prompt {
         let mut prompt = Arc::unwrap_or_clone(prompt);
-        if let Some(tokens) = self.prefixes.teacher_prompt(&prompt.tokens) {
+        if let Some(prompts) = &self.prompts
+            && let Ok(tokens) = prompts.tokens(&prompt)
+        {
             prompt.tokens = tokens;
         }
         prompt

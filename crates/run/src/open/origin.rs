@@ -31,6 +31,10 @@ pub struct Origin {
     pub(crate) stop_token_ids: Vec<u32>,
     /// The digests of the teacher's model and adapter, as far as this machine has their files.
     pub teacher_digests: [Option<String>; 2],
+    /// Whether every prompt gets `teacher.system_prompt`, with its row's fields. A run that began in an
+    /// earlier release gives the text as it is, and only to prompts without a system message of their own.
+    #[serde(default)]
+    pub fills_teacher_prompt: bool,
     /// The digest of the rows' other fields that rewards read, such as tests.
     pub rows_digest: String,
     /// What the adapter of `lora.init_from` was trained on. That adapter may be deleted later.
@@ -164,6 +168,7 @@ impl RunRecord {
             special_tokens: text.special_tokens.clone(),
             stop_token_ids: text.stop_token_ids.clone(),
             teacher_digests: teacher_digests(config, teacher_adapter.as_ref()),
+            fills_teacher_prompt: true,
             rows_digest: data.rows_digest(),
             initial_adapter,
         };

@@ -126,7 +126,11 @@ fn vllm_gives_the_top_tokens_without_the_text_s_own() {
 
 #[test]
 fn sglang_is_recognised_once_and_gets_the_teacher_s_adapter() {
-    for (model, adapter) in [("large", Value::Null), ("large:math", json!("math"))] {
+    for (model, adapter) in [
+        ("large", Value::Null),
+        ("large:math", json!("math")),
+        ("large:math:v2", json!("math:v2")),
+    ] {
         let mock = MockServer::start(sglang);
         let server = client(&mock, model);
         check_two_texts(&server);

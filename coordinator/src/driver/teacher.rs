@@ -1,0 +1,119 @@
+//! Tells the learner which teacher the run has, and which prompts that teacher reads.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
+
+use tina_base::GroupId;
+use tina_data::{Prompt, TeacherPromptError, TeacherPrompts};
+use tina_model::TextModel;
+use tina_proto::v1;
+use tina_results::Group;
+use tina_run::{
+    folder::{RunFolder, TEACHER_ADAPTER},
+    journal::{ResumeState, UpdateRecord},
+    provenance::Provenance,
+};
+
+use super::PreparedRun;
+
+/// A chat model ends its turns with one of these. Its base model has the token, but may not stop at it.
+const TURN_ENDS: [&str; 4] = ["<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>"];
+
+pub(super) fn identity(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+    resumed: &ResumeState,
+) -> Option<v1::TeacherIdentity> {
+    let [model, adapter] = prepared.training()?.record.origin.teacher_digests.clone();
+    let copy = folder.path().join(TEACHER_ADAPTER).display().to_string();
+    prepared.config.has_teacher().then(|| v1::TeacherIdentity {
+        model_digest: model,
+        adapter_copy: adapter.is_some().then_some(copy),
+        adapter_digest: adapter,
+        proof: Some(proof(prepared, resumed)),
+    })
+}
+
+fn proof(prepared: &PreparedRun, resumed: &ResumeState) -> v1::TeacherProof {
+    let config = &prepared.config;
+    let done = resumed.tail.last().map_or(0, |record| record.step);
+    let mut adapter_base_digest = None;
+    // A run that has trained goes on with its teacher, whose folder may have another adapter by now.
+    if done <= resumed.inherited_steps
+        && let Some(folder) = &config.teacher.adapter
+        && let Ok(Some(provenance)) = Provenance::find(Path::new(folder))
+    {
+        adapter_base_digest = provenance.model_digest;
+    }
+
+    let longest_sequence = if config.has_environment() {
+        config.environment.max_tokens
+    } else {
+        prepared.data.longest_prompt() as u32 + config.max_tokens()
+    };
+    let rl_start = config.stage_schedule().rl_start_version();
+    v1::TeacherProof {
+        step: rl_start.max(resumed.inherited_steps) + 1,
+        end_tokens: end_tokens(&prepared.text),
+        longest_sequence,
+        adapter_base_digest,
+    }
+}
+
+fn end_tokens(model: &TextModel) -> Vec<v1::EndToken> {
+    let tokenizer = &model.tokenizer;
+    let mut ids = BTreeSet::from_iter(model.stop_token_ids.iter().copied());
+    ids.extend(TURN_ENDS.iter().filter_map(|text| tokenizer.special(text)));
+    let end_token = |id| v1::EndToken {
+        id,
+        text: tokenizer.decode(&[id], false).unwrap_or_default(),
+    };
+    ids.into_iter().map(end_token).collect()
+}
+
+/// Gives the sampled groups of a record the teacher's version of each of their prompts. The keys of
+/// `examples` are the numbers of the groups.
+pub(super) fn add_prompts(
+    teacher: &TeacherPrompts,
+    record: &mut UpdateRecord,
+    examples: &BTreeMap<u32, Arc<Prompt>>,
+    groups: &[Group],
+) -> Result<(), TeacherPromptError> {
+    for (message, group) in record.groups.iter_mut().zip(groups) {
+        let Some(example) = examples.get(&GroupId::from_wire(message.group_id).number()) else {
+            continue;
+        };
+        message.teacher_prompts = prompts_of_group(teacher, example, group)?;
+    }
+    Ok(())
+}
+
+fn prompts_of_group(
+    teacher: &TeacherPrompts,
+    example: &Prompt,
+    group: &Group,
+) -> Result<Vec<v1::TeacherPrompt>, TeacherPromptError> {
+    let episodes = Vec::from_iter(group.iter().filter_map(|one| one.wire().episode.as_ref()));
+    if episodes.is_empty() {
+        return Ok(vec![v1::TeacherPrompt {
+            policy_tokens: example.tokens.clone(),
+            teacher_tokens: teacher.tokens(example)?,
+        }]);
+    }
+
+    let mut prompts: Vec<v1::TeacherPrompt> = Vec::new();
+    let conversations = episodes.iter().flat_map(|episode| &episode.conversations);
+    for turn in conversations.filter_map(|conversation| conversation.turns.first()) {
+        let tokens = &turn.context_tokens;
+        if prompts.iter().all(|known| known.policy_tokens != *tokens) {
+            prompts.push(v1::TeacherPrompt {
+                policy_tokens: tokens.clone(),
+                teacher_tokens: teacher.tokens_in_episode(example, tokens)?,
+            });
+        }
+    }
+    Ok(prompts)
+}
