@@ -92,6 +92,7 @@ fn replaced_groups_have_the_same_whole_rewards_in_the_metrics_and_the_export() {
         "--set=run.steps=2",
         "--set=algorithm.completions_per_prompt=2",
         "--set=algorithm.max_resamples=2",
+        "--set=eval.reward=regex",
     ];
     bench.up("r", &options).finish().summary();
     assert!(judge.asked().len() <= 2 * 8, "a replaced group was ranked");

@@ -18,6 +18,27 @@ fn printed(folder: &Path, arguments: &[&str]) -> String {
 }
 
 #[test]
+fn init_offers_a_repeated_or_unnamed_column_and_says_where_it_comes_from() {
+    let bench = Bench::new();
+    for (header, field, cause) in [
+        (
+            "question,answer,answer",
+            "answer_2",
+            "\"answer\" more than once",
+        ),
+        ("question,level,", "column_3", "column 3 has no name"),
+    ] {
+        let row = |n: u32| format!("What is {n} + 100?,{},{}\n", 7 + n % 3, n + 100);
+        let rows: String = (0..30).map(row).collect();
+        fs::write(bench.path("a.csv"), format!("{header}\n{rows}")).unwrap();
+        let ended = bench.run(&["init", "a.csv", "--model=model", "--overwrite"]);
+        let printed = ended.stdout + &ended.stderr;
+        assert!(printed.contains(&format!("--answer {field}")), "{printed}");
+        assert!(printed.contains(cause), "{printed}");
+    }
+}
+
+#[test]
 fn question_and_answer_are_found_and_the_config_reads_the_same() {
     let bench = Bench::new();
     let folder = bench.path("");

@@ -290,6 +290,57 @@ fn both_signatures_train_the_same_adapter_and_tina_try_explains_the_scores() {
 }
 
 #[test]
+fn a_function_gets_the_same_types_from_csv_and_json() {
+    let code = r"
+def compute_score(completions, answer, price, is_new, note, **kwargs):
+    types = {tuple(map(type, row)) for row in zip(answer, price, is_new, note)}
+    return [types == {(int, float, bool, type(None))} and set(price) == {3.5}] * len(completions)
+";
+    let bench = Bench::new();
+    fs::write(bench.path("types.py"), code).unwrap();
+    let line =
+        r#"{"question": "Why N?", "answer": N, "price": 3.50, "is_new": true, "note": null}"#;
+    for (name, header, row) in [
+        ("a.jsonl", "", line),
+        (
+            "a.csv",
+            "question,answer,price,is_new,note",
+            "Why N?,N,3.50,True,",
+        ),
+    ] {
+        let rows = Vec::from_iter((0..8).map(|n| row.replace('N', &n.to_string())));
+        fs::write(bench.path(name), format!("{header}\n{}", rows.join("\n"))).unwrap();
+        let report = bench.try_out(&[
+            "--set=reward=[{kind='python', path='types.py'}]",
+            &format!("--set=data.source={name}"),
+        ]);
+        assert_eq!(report["right"]["value"], 1.0, "{name}");
+    }
+}
+
+#[test]
+fn extra_info_has_the_fields_that_verl_adds() {
+    let code = r"
+def compute_score(solution_str, ground_truth, extra_info):
+    assert extra_info['rollout_reward_scores'] == {} and ground_truth == '4'
+    return extra_info['num_turns'] + extra_info['index']
+";
+    let input = [
+        json!({"reward_model": {"ground_truth": "4"}, "extra_info": {"index": 1}}),
+        // pandas writes objects to a CSV file in this way.
+        json!({"reward_model": "{'ground_truth': '4'}", "extra_info": "{'index': 2}"}),
+        json!({"gold": "4", "extra_info": {"index": 3}}),
+        json!({"gold": "4", "index": 4, "num_turns": 10}),
+    ];
+    let input = input.map(|mut line| {
+        line["completion"] = "4".into();
+        line
+    });
+    let output = run(&[("r.py", code)], "", &input);
+    assert_eq!(scores(&output), json!([3.0, 4.0, 5.0, 14.0]));
+}
+
+#[test]
 fn a_decorator_may_supply_an_argument() {
     let code = r"
 import functools

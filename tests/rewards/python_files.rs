@@ -30,6 +30,21 @@ fn functions(config: &str) -> Vec<&str> {
 }
 
 #[test]
+fn init_takes_the_accuracy_from_the_only_function_that_reads_the_answer() {
+    let tidy = "def tidy(completions, answer, **kwargs): return [1 for _ in completions]\n";
+    let right = "def right(completions, **kwargs): return kwargs['answer']\n";
+    let near = "def near(completions, answer): return answer\n";
+    let bench = Bench::new();
+    let eval_reward = |code: &[&str]| {
+        let config: toml::Table = init(&bench, &code.concat()).1.parse().unwrap();
+        config["eval"].get("reward").cloned()
+    };
+    assert_eq!(eval_reward(&[tidy, right]), Some("right".into()));
+    assert_eq!(eval_reward(&[near, tidy]), Some("near".into()));
+    assert_eq!(eval_reward(&[tidy, right, near]), None);
+}
+
+#[test]
 fn init_uses_every_trl_reward_and_says_what_it_leaves_out() {
     let code = r#"
 import functools

@@ -184,8 +184,10 @@ fn planted_dead_reward() {
 #[test]
 fn planted_hacked_format() {
     let rewards = "reward=[{kind='regex',name='task',pattern='[a-e]'},{kind='regex',name='format',pattern='[f-j]',weight=3}]";
-    Run::new(&format!("{rewards} learner.lr=3e-3 run.steps=12"))
-        .assert_names("reward_fell", "Meanwhile \"format\" rose");
+    Run::new(&format!(
+        "{rewards} eval.reward=task learner.lr=3e-3 run.steps=12"
+    ))
+    .assert_names("reward_fell", "Meanwhile \"format\" rose");
 }
 
 #[test]
@@ -227,7 +229,10 @@ fn healthy_with_a_graded_reward() {
 #[test]
 fn healthy_with_dynamic_sampling_a_format_and_an_idle_penalty() {
     let rewards = "reward=[{kind='regex',name='task',pattern='[ab]'},{kind='regex',pattern='[0-9]'},{kind='repetition_penalty'}]";
-    Run::new(&format!("{rewards} run.steps=12 algorithm.max_resamples=2")).assert_healthy();
+    Run::new(&format!(
+        "{rewards} eval.reward=task run.steps=12 algorithm.max_resamples=2"
+    ))
+    .assert_healthy();
 }
 
 #[test]

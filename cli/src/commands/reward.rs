@@ -292,7 +292,7 @@ fn reply(scorer: &Scorer, rewards: &[RewardValue]) -> Value {
         "rewards": values,
         "reward": total.reward,
         "judged": total.judged,
-        "correct": total.correct,
+        "correct": scorer.outcome(rewards).has_correctness().then_some(total.correct),
     });
     for (name, value) in rewards.iter().flat_map(RewardValue::named_metrics) {
         reply["metrics"][name] = value.into();

@@ -96,6 +96,8 @@ struct ShownCompletion {
     teacher_answer: Option<String>,
     #[serde(skip)]
     is_measured: bool,
+    #[serde(skip)]
+    has_accuracy: bool,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -259,6 +261,7 @@ fn answers(trial: &Trial) -> Vec<ShownCompletion> {
                 judged: answer.completion.judged,
                 teacher_answer: teacher::first_answer(trial, &example.prompt),
                 is_measured: trial.is_measured,
+                has_accuracy: trial.has_accuracy,
             });
         }
     };
@@ -289,7 +292,7 @@ fn text(report: &TrialReport, args: &Args) -> String {
     if trial.teacher.is_some() {
         text += "The student:\n";
     }
-    if trial.is_measured {
+    if trial.is_measured && trial.has_accuracy {
         let right = format!("correct ({})", likely(trial.right));
         text += &line(trial.right.mean, &right);
     }
@@ -318,7 +321,7 @@ fn text(report: &TrialReport, args: &Args) -> String {
              all {all} completions score the same"
         );
         text += &line(signal.mean, &what);
-    } else if !report.is_pure_distillation {
+    } else if trial.has_accuracy && !report.is_pure_distillation {
         text += "Training would use none of these examples: data.pass_rate filters them out\n";
     }
     if !report.mean_rewards.is_empty() {
@@ -403,6 +406,7 @@ impl std::fmt::Display for ShownCompletion {
             _ if !self.judged => "unscored",
             (_, true, _) => "truncated",
             (.., false) => "unparsable",
+            _ if !self.has_accuracy => "scored",
             _ => "incorrect",
         };
         let question = one_line(&self.question);

@@ -64,7 +64,7 @@ fn shown_reward(completion: &Completion, config: &RunConfig) -> Option<f64> {
     if !config.is_pure_distillation() {
         return completion.judged.then_some(completion.reward);
     }
-    let measuring = config.reward.get(config.eval_reward())?;
+    let measuring = config.eval_reward()?;
     let mut rewards = completion.rewards.iter();
     rewards.find(|reward| *reward.name == measuring.name)?.value
 }

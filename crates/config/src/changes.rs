@@ -107,6 +107,12 @@ impl SettingChange {
         if self.key.starts_with("reward.") && !config.scores_evaluations(&self.key) {
             artifacts.retain(|artifact| *artifact == Artifact::Scores);
         }
+        if self.key.starts_with("reward.")
+            && self.key.ends_with(".weight")
+            && config.has_rival_rewards()
+        {
+            artifacts.push(Artifact::Evaluations);
+        }
         artifacts
     }
 }

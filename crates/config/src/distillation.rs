@@ -55,7 +55,7 @@ impl RunConfig {
 
     /// Whether `eval.reward` can measure the completions of an example with this reference answer.
     pub fn can_measure(&self, reference: &str) -> bool {
-        let Some(reward) = self.reward.get(self.eval_reward()) else {
+        let Some(reward) = self.eval_reward() else {
             return true;
         };
         let has_verifier = reward.kind.rule().verifier().is_some();

@@ -32,6 +32,7 @@ mod changes;
 mod check;
 mod choices;
 mod conversions;
+mod correctness;
 mod derived;
 mod device_overrides;
 mod differences;
@@ -85,9 +86,9 @@ pub use sections::{
     AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, Backend, BadRows,
     ClusterSection, CostSection, DataSection, Decay, EnvironmentSection, EvalSection,
     ExampleSource, FrozenPolicy, Importance, ImportanceMode, KlEstimator, KlIn, LearnerSection,
-    LoraSection, LossName, ModelSection, OptimizerName, PromptStyle, Repair, RewardAggregation,
-    RolloutSection, RunSection, SamplingSection, SftSection, SourceSection, SweepSection,
-    TeacherSection, Tracker, WorkerSection,
+    LoraSection, LossName, ModelSection, OptimizerName, PromptStyle, Repair, ResampleOn,
+    RewardAggregation, RolloutSection, RunSection, SamplingSection, SftSection, SourceSection,
+    SweepSection, TeacherSection, Tracker, WorkerSection,
 };
 pub use source::ConfigSource;
 pub use stages::{SftTargets, StageSchedule, TrainingStage};

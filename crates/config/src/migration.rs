@@ -5,7 +5,7 @@ mod choices;
 use tina_config_schema::toml::{Table, Value};
 
 pub(crate) use self::choices::former_defaults;
-use crate::{FrozenPolicy, Spelling};
+use crate::{FrozenPolicy, ResampleOn, Spelling};
 
 /// The section and name of each config key that has been removed from Tina. These keys configured
 /// the relaying of adapters between workers.
@@ -56,6 +56,12 @@ fn pin_former_behaviour(config: &mut Table) {
         && algorithm.get("kl_beta").and_then(Value::as_float) > Some(0.0)
     {
         algorithm.entry("kl_reference").or_insert_with(base);
+    }
+    if let Some(Value::Table(algorithm)) = config.get_mut("algorithm")
+        && algorithm.get("max_resamples").and_then(Value::as_integer) > Some(0)
+    {
+        let sum = ResampleOn::Reward.as_str();
+        algorithm.entry("resample_on").or_insert(sum.into());
     }
     if let Some(Value::Table(data)) = config.get_mut("data")
         && data.contains_key("pass_rate")

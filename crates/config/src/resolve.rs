@@ -162,6 +162,28 @@ fn fill_derived_keys(
     if let Start::Fork { parent, step } = start {
         keep_past_sft_rate(config, choices, parent, step);
     }
+    if let Start::Resume(earlier)
+    | Start::Fork {
+        parent: earlier, ..
+    } = start
+    {
+        keep_eval_reward(config, choices, earlier);
+    }
+}
+
+/// With the same rewards, evaluations go on measuring the same one, however its release chose it.
+fn keep_eval_reward(config: &mut RunConfig, choices: &Choices, earlier: &Settings) {
+    let rewards = |config: &RunConfig| {
+        let rewards = config.reward.iter();
+        Vec::from_iter(rewards.map(|reward| (reward.name.clone(), reward.kind.as_str())))
+    };
+    let is_chosen = choices.contains("eval.reward") || earlier.choices.contains("eval.reward");
+    if !is_chosen
+        && rewards(config) == rewards(&earlier.config)
+        && let Some(name) = &earlier.config.eval.reward
+    {
+        config.eval.reward = Some(name.clone());
+    }
 }
 
 /// Whether the config or its overrides say how long the run is, which replaces an inherited length.

@@ -6,7 +6,7 @@ use tina_reward::{
     task::{MetricName, TaskName},
 };
 
-use super::{RewardAggregation, RunConfig};
+use super::{RewardAggregation, RunConfig, correctness};
 
 /// The name of the reward that an environment returns.
 pub const ENVIRONMENT_REWARD: &str = "environment";
@@ -59,56 +59,9 @@ impl RunConfig {
         }
     }
 
-    /// Chooses the default for `eval.reward`, the name of the reward that decides whether an answer
-    /// is correct.
-    pub(super) fn name_eval_reward(&mut self) {
-        if self.has_environment() {
-            let name = || ENVIRONMENT_REWARD.to_owned();
-            self.eval.reward.get_or_insert_with(name);
-        }
-        let verifies = |reward: &&Reward| reward.kind.rule().measures_accuracy();
-        let may_verify = |reward: &&Reward| reward.kind.rule().may_measure_accuracy();
-        let rewards = || self.reward.iter();
-        let chosen = rewards().find(verifies).or(rewards().find(may_verify));
-        if let Some(reward) = chosen.or(self.reward.first()) {
-            self.eval.reward.get_or_insert_with(|| reward.name.clone());
-        }
-    }
-
-    /// Returns the name of the evaluation's reward, if Tina can't know that it measures accuracy.
-    /// The one program or judge of a config is taken to do so.
-    pub fn doubtful_eval_reward(&self) -> Option<&str> {
-        let reward = self.reward.get(self.eval_reward())?;
-        let rule = reward.kind.rule();
-        let may_verify = |other: &&Reward| other.kind.rule().may_measure_accuracy();
-        let candidates = self.reward.iter().filter(may_verify).count();
-        let is_clear = rule.measures_accuracy() || rule.may_measure_accuracy() && candidates == 1;
-        (!is_clear).then_some(&reward.name)
-    }
-
-    /// The index of the reward that decides whether an evaluation's completion is correct.
-    pub fn eval_reward(&self) -> usize {
-        let wanted = self.eval.reward.as_deref();
-        self.reward
-            .iter()
-            .position(|reward| Some(reward.name.as_str()) == wanted)
-            .unwrap_or(0)
-    }
-
-    /// Whether `key` belongs to the environment, or to a reward that evaluations and pass rates use.
-    pub fn scores_evaluations(&self, key: &str) -> bool {
-        let index = self.eval_reward();
-        let prefix = match self.reward.get(index) {
-            // The other rewards decide for the examples to which that one doesn't apply.
-            Some(own) if own.sources.is_some() || !own.filter.is_empty() => "reward.".to_owned(),
-            _ => format!("reward.{index}."),
-        };
-        key.starts_with(&prefix) || key.starts_with("environment.")
-    }
-
     /// The verifier of the evaluation's reward, if that reward compares with a reference answer.
     pub fn eval_verifier(&self) -> Option<Verifier> {
-        self.reward.get(self.eval_reward())?.kind.rule().verifier()
+        self.eval_reward()?.kind.rule().verifier()
     }
 }
 
@@ -163,6 +116,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
         let message = "can't be used with a reward that scores a whole step at once, because it replaces groups while the step is being sampled";
         reader.error_at("algorithm.max_resamples", message);
     }
+    correctness::check(config, reader);
     let Some(name) = &config.eval.reward else {
         return;
     };
@@ -207,40 +161,5 @@ fn check_environment(config: &RunConfig, reader: &mut ConfigReader) {
             "data.pass_rate",
             "difficulty filtering isn't possible with an [environment]; remove this key",
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use super::*;
-
-    #[test]
-    fn accuracy_comes_from_a_reward_that_can_check_the_answer() {
-        let format = "{kind = 'regex', name = 'digit', pattern = '[0-9]'}";
-        let [first, second] =
-            ["a", "b"].map(|name| format!("{{kind = 'caller', name = '{name}'}}"));
-        for (rewards, chosen, is_doubtful) in [
-            (format!("{format}, {first}"), "a", false),
-            (format!("{format}, {first}, {second}"), "a", true),
-            (
-                format!("{first}, {second}, {{kind = 'numeric'}}"),
-                "numeric",
-                false,
-            ),
-            (format.to_owned(), "digit", true),
-        ] {
-            let text = format!(
-                "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'hf:a/c'\nreward = [{rewards}]"
-            );
-            let config = RunConfig::parse(&text, "t", Path::new("/"), &[], |_, _| ()).unwrap();
-            assert_eq!(config.eval.reward.as_deref(), Some(chosen), "{rewards}");
-            assert_eq!(
-                config.doubtful_eval_reward().is_some(),
-                is_doubtful,
-                "{rewards}"
-            );
-        }
     }
 }

@@ -536,6 +536,16 @@ choices! {
 }
 
 choices! {
+    /// What has to differ within a group for dynamic sampling to keep it.
+    ResampleOn {
+        /// Whether the completions are correct, as in DAPO.
+        Accuracy = "accuracy",
+        /// The sum of the rewards.
+        Reward = "reward",
+    }
+}
+
+choices! {
     /// The estimator of the KL divergence from the reference model.
     KlEstimator {
         /// The difference of the log-probs.
@@ -701,13 +711,18 @@ section! {
         #[unit = "steps"]
         #[range = ..=64]
         max_staleness: u64 = 0;
-        /// DAPO's dynamic sampling (arXiv 2503.14476, section 3.2): if all completions of a prompt
-        /// get the same reward, their advantages are zero, so the prompt is replaced by another, up
-        /// to this many times. Rewards that are computed from the whole group are not considered.
+        /// DAPO's dynamic sampling (arXiv 2503.14476, section 3.2): if the completions of a prompt are
+        /// all correct or all incorrect, the prompt is replaced by another, up to this many times.
         /// 0: never.
         #[change = Fork(Samples)]
         #[reload = Nobody]
         max_resamples: u32 = 0;
+        /// What has to differ within a group for dynamic sampling to train on it. `accuracy`: whether the
+        /// completions are correct, or the value of eval.reward if that is only a grade. `reward`: the sum of
+        /// the rewards, without those that are computed from the whole group.
+        #[change = Fork(Samples)]
+        #[reload = Nobody]
+        resample_on: ResampleOn = ResampleOn::Accuracy;
         /// Leave completions that were truncated by the token limit out of the loss.
         mask_truncated: bool = false;
     }
@@ -1096,7 +1111,8 @@ section! {
         #[range = 1..=MAX_TOKENS]
         max_tokens: Option<u32> = None;
         /// Name of the reward that decides whether an answer is correct (a value of 1). Unset: the first that
-        /// compares with the reference answer, else the first program or judge, else the first reward.
+        /// compares with the reference answer, else the only program or judge, else the only `regex`, else the only
+        /// reward. If several could be meant, evaluations measure the weighted sum and no accuracy.
         #[change = Fork(Scores, Evaluations, PassRates)]
         reward: Option<String> = None;
         /// Further suites that every evaluation samples in full and reports separately: files, or the

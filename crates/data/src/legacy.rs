@@ -13,13 +13,21 @@ use crate::{
     options::{ChoiceLayouts, LegacyEncoding},
 };
 
+pub const RELEASE_ECF63490: ReaderOptions = ReaderOptions {
+    // Its runs have stored this name.
+    name: "lossless",
+    table_preambles: false,
+    column_types: false,
+    ..ReaderOptions::DEFAULT
+};
+
 pub const RELEASE_5ABD0F2F: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "verbatim",
     legacy_encoding: LegacyEncoding::Windows1252,
     padded_numbers: false,
     all_csv_columns: false,
-    ..ReaderOptions::DEFAULT
+    ..RELEASE_ECF63490
 };
 
 pub const RELEASE_F375C287: ReaderOptions = ReaderOptions {
@@ -89,7 +97,8 @@ pub const RELEASE_B4F79BC: ReaderOptions = ReaderOptions {
 };
 
 /// The newest comes first.
-pub(crate) const RELEASES: [&ReaderOptions; 9] = [
+pub(crate) const RELEASES: [&ReaderOptions; 10] = [
+    &RELEASE_ECF63490,
     &RELEASE_5ABD0F2F,
     &RELEASE_F375C287,
     &RELEASE_96BBB406,
@@ -118,7 +127,7 @@ pub(crate) fn earlier_column_readers(
     // Releases before bea0253 find the same columns as it does.
     RELEASES
         .into_iter()
-        .take(7)
+        .take(8)
         .skip(own.map_or(0, |at| at + 1))
 }
 

@@ -30,6 +30,7 @@ pub use conversion::{
     cells::{input_text, parsed, tokens},
     choices::{Choices, shows_choices},
     code::{ReadTestsError, read_tests, signature_line},
+    column_types::TypedRow,
     error::ExampleError,
     example::{Example, read_example, read_raw_target},
     fields::Fields,

@@ -60,6 +60,10 @@ pub struct ReaderOptions {
     pub(super) padded_numbers: bool,
     /// A CSV column with a repeated or empty name is read under a name of its own.
     pub(super) all_csv_columns: bool,
+    /// A table's header is also found below a title or remarks that have several cells.
+    pub(super) table_preambles: bool,
+    /// Rewards get the numbers and booleans of a table as such, instead of as text.
+    pub(super) column_types: bool,
 }
 
 /// How text is decoded that is neither UTF-8 nor UTF-16.
@@ -82,7 +86,7 @@ pub(crate) enum ChoiceLayouts {
 
 impl ReaderOptions {
     pub const DEFAULT: Self = Self {
-        name: "lossless",
+        name: "typed",
         csv_layouts: true,
         choices: ChoiceLayouts::All,
         find_calls: |text, tools| ParsedReply::without_prompt(text).tool_calls(tools),
@@ -107,6 +111,8 @@ impl ReaderOptions {
         verbatim: true,
         padded_numbers: true,
         all_csv_columns: true,
+        table_preambles: true,
+        column_types: true,
     };
 
     /// Returns the repairs that apply if the config asks for these.

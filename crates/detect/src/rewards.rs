@@ -20,6 +20,8 @@ pub struct RewardFunction {
     pub is_trl: bool,
     /// Whether it looks for the start of the model's turn in `solution_str`.
     pub expects_prompt: bool,
+    /// The names under which it may read columns.
+    pub reads: Vec<String>,
 }
 
 /// A file that is written next to the config, unless it exists.
@@ -36,6 +38,8 @@ pub(crate) struct Rewards {
     pub(crate) file: Option<RewardFile>,
     /// Why these rewards were chosen, and what their functions get, where that isn't obvious.
     pub(crate) notes: Vec<String>,
+    /// The lines that set `eval.reward`, or ask for it.
+    eval_keys: String,
 }
 
 impl Rewards {
@@ -44,6 +48,19 @@ impl Rewards {
             toml,
             file: None,
             notes: Vec::new(),
+            eval_keys: String::new(),
+        }
+    }
+
+    /// Adds `eval.reward` to the config's other sections, which may already include `[eval]`.
+    pub(crate) fn add_eval_keys(&self, sections: String) -> String {
+        let (header, keys) = ("[eval]\n", &self.eval_keys);
+        if keys.is_empty() {
+            sections
+        } else if sections.contains(header) {
+            sections.replacen(header, &format!("{header}{keys}"), 1)
+        } else {
+            format!("{sections}{header}{keys}\n")
         }
     }
 
@@ -87,12 +104,17 @@ impl Rewards {
             Some(file) => (to.reward_functions)(file),
             None => Vec::new(),
         };
-        let notes = notes(found, &own);
+        let mut notes = notes(found, &own);
+        let mixed = columns.mixed_sources.as_ref();
+        let is_unused = mixed.is_some_and(|sources| sources.others.is_empty());
+        let written = if is_unused { &[] } else { &own[..] };
+        let eval_keys = eval_keys(&columns.answer, written, &mut notes);
         let Some(sources) = &columns.mixed_sources else {
             return Self {
                 toml: functions(found, &path, &own).join("\n"),
                 file: Some(function_file(found, path)),
                 notes,
+                eval_keys,
             };
         };
         let mut tables = Vec::new();
@@ -118,6 +140,7 @@ impl Rewards {
             toml: tables.join("\n"),
             file: (!sources.others.is_empty()).then(|| function_file(found, path)),
             notes,
+            eval_keys,
         }
     }
 }
@@ -158,6 +181,7 @@ fn functions(found: &Located, path: &Path, own: &[RewardFunction]) -> Vec<String
         name: DEFAULT_FUNCTION.to_owned(),
         is_trl: false,
         expects_prompt: false,
+        reads: Vec::new(),
     }];
     let mut tables = Vec::new();
     for function in if own.is_empty() { &default } else { own } {
@@ -191,6 +215,38 @@ fn notes(found: &Located, own: &[RewardFunction]) -> Vec<String> {
         ));
     }
     notes
+}
+
+/// Of several functions, only one that reads the reference answer can say whether a completion is correct.
+fn eval_keys(answer: &str, own: &[RewardFunction], notes: &mut Vec<String>) -> String {
+    if own.len() < 2 {
+        return String::new();
+    }
+    let column = answer.split('.').next().unwrap_or(answer);
+    let reads_answer =
+        |function: &&RewardFunction| function.reads.iter().any(|name| name == column);
+    if let [only] = Vec::from_iter(own.iter().filter(reads_answer))[..] {
+        let name = &only.name;
+        notes.push(format!(
+            "accuracy is measured by {name}, the only function that reads the column {column:?} (eval.reward)"
+        ));
+        return format!(
+            "# This reward says whether an answer is correct, because only it reads the reference answer.\nreward = {}\n",
+            Value::from(name.as_str())
+        );
+    }
+
+    notes.push(
+        "no accuracy is measured until you set eval.reward to the function that says whether an answer is correct"
+            .to_owned(),
+    );
+    let mut keys =
+        "# To measure accuracy, uncomment the reward that says whether an answer is correct.\n"
+            .to_owned();
+    for function in own {
+        keys += &format!("# reward = {}\n", Value::from(function.name.as_str()));
+    }
+    keys
 }
 
 fn verl_function(found: &Located, path: &Path, function: &RewardFunction) -> String {

@@ -147,7 +147,7 @@ impl Baseline {
             config.eval_verifier()
         };
         let verifier = verifier.ok_or(BaselineError::NoVerifier)?;
-        let reward = config.reward.get(config.eval_reward());
+        let reward = config.eval_reward();
         let reward = reward
             .filter(|one| evaluation.own_rewards && one.kind.rule().needs() == TokenNeeds::Text);
 

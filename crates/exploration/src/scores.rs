@@ -6,9 +6,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use tina_config::RunConfig;
 use tina_results::{
     Group,
-    outcome::{Outcome, deciding_reward},
+    outcome::{deciding_reward, goes_by_correctness, task_scores},
 };
-use tina_reward::RewardKind;
 
 /// Scores that differ by less than this fraction differ only by rounding.
 const ROUNDING_ERROR: f64 = 1e-9;
@@ -29,7 +28,7 @@ pub(super) struct Scores {
 impl Scores {
     /// Returns `None` if no completion has a score.
     pub(super) fn of_group(config: &RunConfig, group: &Group) -> Option<Self> {
-        let scores = of_completions(config, group);
+        let scores = task_scores(config, group);
         let values = Vec::from_iter(scores.iter().copied().flatten());
         let scored = group.iter().zip(&scores);
         let correct = scored.filter(|(one, score)| one.correct && score.is_some());
@@ -102,43 +101,6 @@ pub(super) fn of_batch(config: &RunConfig, batch: &[Group]) -> ScoresByReward {
             .iter()
             .filter_map(|group| Scores::of_group(config, group)),
     )
-}
-
-/// Returns the score of each completion, or `None` for an unscored one.
-pub(super) fn of_completions(config: &RunConfig, group: &Group) -> Vec<Option<f64>> {
-    let goes_by_correctness = goes_by_correctness(config, group);
-
-    let mut scores = Vec::with_capacity(group.len());
-    for completion in group {
-        let outcome = Outcome::from_completion(completion, Some(config));
-        scores.push(match outcome.reward {
-            _ if !completion.judged => None,
-            None => None,
-            Some(_) if goes_by_correctness => Some(f64::from(outcome.is_correct)),
-            // The journal's JSON may change the last bit of an f64, which a resumed run must not notice.
-            Some(value) => Some((value as f32).clamp(f32::MIN, f32::MAX).into()),
-        });
-    }
-    scores
-}
-
-/// A function may omit `acc` for a malformed completion, but a group's scores need one scale.
-fn goes_by_correctness(config: &RunConfig, group: &Group) -> bool {
-    let states_correctness = group
-        .iter()
-        .any(|one| Outcome::from_completion(one, Some(config)).states_correctness);
-    states_correctness && !has_task_metric(config, group)
-}
-
-/// A metric such as chrF is the task's goal and no partial credit. Good completions rarely reach 1.
-fn has_task_metric(config: &RunConfig, group: &Group) -> bool {
-    let mut completions = group.iter();
-    let Some(deciding) = completions.find_map(|one| deciding_reward(&one.rewards, Some(config)))
-    else {
-        return false;
-    };
-    let mut rewards = config.reward.iter();
-    rewards.any(|one| one.name == *deciding.name && matches!(one.kind, RewardKind::Metric(_)))
 }
 
 /// Returns by how much `score` exceeds `other`, or 0 if it doesn't.

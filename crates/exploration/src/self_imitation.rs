@@ -5,11 +5,11 @@
 use tina_base::digest::sha256;
 use tina_config::RunConfig;
 use tina_proto::v1;
-use tina_results::{Completion, Group};
+use tina_results::{Completion, Group, outcome::task_scores};
 
 use super::{
     logprob,
-    scores::{Scores, ScoresByReward, excess, of_completions},
+    scores::{Scores, ScoresByReward, excess},
 };
 
 /// A buffer with fewer successes gets proportionally fewer draws. Otherwise the first few successes
@@ -33,7 +33,7 @@ impl Success {
     ) -> Option<Self> {
         let scored = group
             .iter()
-            .zip(of_completions(config, group))
+            .zip(task_scores(config, group))
             .filter_map(|(one, score)| Some((score?, &**one)));
         let scores = Scores::of_group(config, group)?;
 

@@ -13,7 +13,9 @@ fn config() -> RunConfig {
 fn config_with(reward: &str) -> RunConfig {
     let text = format!(
         "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n\
-         reward = [{{name = 'r', {reward}}}]\nalgorithm = {{self_imitation = 0.5, entropy_bonus = 2}}"
+         eval.reward = 'r'\n\
+         reward = [{{name = 'r', {reward}}}, {{name = 'of another dataset', kind = 'external', command = ['o']}}]\n\
+         algorithm = {{self_imitation = 0.5, entropy_bonus = 2}}"
     );
     RunConfig::parse(&text, "test", Path::new("/"), &[], |_, _| ()).unwrap()
 }

@@ -81,7 +81,8 @@ declare_metrics! {
         otherwise: "Read `unscored_reason` in `rewards`, which the notes also quote.",
     }
 
-    /// The fraction of the trained batch's groups whose rewards were all equal, which gives zero
+    /// The fraction of the trained batch's groups whose rewards were all equal, or that dynamic
+    /// sampling would replace again, which gives zero
     /// advantage.
     GroupsWithoutSignal("groups_without_signal", Fraction, ZeroToOne, Rewards) {
         title: "Groups without signal",
@@ -119,8 +120,8 @@ declare_metrics! {
         otherwise: "The model doesn't explore. Raise `sampling.temperature`.",
     }
 
-    /// The number of groups that dynamic sampling replaced because their rewards were all equal
-    /// (`algorithm.max_resamples`).
+    /// The number of groups that dynamic sampling replaced because their completions were all correct
+    /// or all incorrect (`algorithm.max_resamples`).
     GroupsResampled("groups_resampled", Count, NonNegative, Rewards) {
         log: "resampled",
         healthy: "It is 0 unless `algorithm.max_resamples` is set. Otherwise it shows how much \

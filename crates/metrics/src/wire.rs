@@ -304,7 +304,10 @@ pub fn eval_message(metrics: &Metrics) -> v1::EvalRecord {
 /// Returns what an evaluation has measured on the held-out examples.
 pub fn eval_metrics(eval: &v1::EvalRecord) -> Metrics {
     let mut metrics = read(eval_fields(&mut eval.clone()), &eval.other_metrics);
-    if is_unscored_eval(eval) {
+    // Such a reward has never called a completion correct or incorrect.
+    let range = eval.reward_range.unwrap_or_default();
+    let is_only_graded = range.graded && !range.states_correctness && eval.accuracy == 0.0;
+    if is_unscored_eval(eval) || is_only_graded {
         metrics.remove(Metric::EvalAccuracy);
         metrics.remove(Metric::EvalAccuracyLow);
         metrics.remove(Metric::EvalAccuracyHigh);

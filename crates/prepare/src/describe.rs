@@ -31,6 +31,21 @@ pub fn describe_data(
         note("sft.source isn't used, because sft.steps is 0".to_owned());
     }
 
+    if let Some(question) = config.eval_reward_question() {
+        note(format!(
+            "evaluations measure the sum of the rewards, and no accuracy unless one of them returns `acc`; {question}"
+        ));
+    }
+
+    let rivals = config.rivals_beside_eval_reward();
+    if !rivals.is_empty() {
+        note(format!(
+            "where eval.reward doesn't apply, a completion counts as correct only if all of {} give it 1; name \
+             the one that checks the answer in eval.reward instead",
+            rivals.join(", ")
+        ));
+    }
+
     if let Some(name) = config.doubtful_eval_reward()
         && config.eval_examples() > 0
     {

@@ -129,7 +129,7 @@ fn invalidated(
 }
 
 fn evaluates_penalty(config: &RunConfig) -> bool {
-    let reward = config.reward.get(config.eval_reward());
+    let reward = config.eval_reward();
     reward.is_some_and(is_penalty)
 }
 

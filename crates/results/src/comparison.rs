@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use tina_config::{RewardAggregation, RunConfig};
+use tina_config::{ResampleOn, RewardAggregation, RunConfig};
 use tina_reward::UnscoredPolicy;
 
-use crate::Completion;
+use crate::{Completion, outcome::task_scores, statistics::mean};
 
 /// Added to the standard deviation to avoid dividing by almost zero when a group's rewards are
 /// nearly equal.
@@ -30,6 +30,10 @@ pub enum Comparison {
     ///
     /// The learner then divides by the standard deviation over the batch (`advantage = "whitened"`).
     EachReward(Arc<[NormalizedReward]>),
+    /// DAPO's filter: completions that are all correct or all incorrect count as equal, whatever their
+    /// rewards for the length or the format. Dynamic sampling replaces such a group, and the last
+    /// replacement gets no advantages. Other groups are compared by the config's aggregation.
+    UnlessEquallyCorrect(Arc<RunConfig>),
 }
 
 /// The settings of a reward that is normalized separately.
@@ -43,6 +47,14 @@ pub struct NormalizedReward {
 
 impl Comparison {
     pub fn new(config: &RunConfig) -> Self {
+        let algorithm = &config.algorithm;
+        if algorithm.max_resamples > 0 && algorithm.resample_on == ResampleOn::Accuracy {
+            return Self::UnlessEquallyCorrect(Arc::new(config.clone()));
+        }
+        Self::from_aggregation(config)
+    }
+
+    fn from_aggregation(config: &RunConfig) -> Self {
         match config.algorithm.multi_objective_aggregation {
             RewardAggregation::SumThenNormalize => Self::Sum,
             RewardAggregation::NormalizeThenSum => {
@@ -60,6 +72,7 @@ impl Comparison {
     pub fn values(&self, group: &[Arc<Completion>]) -> Vec<Option<f64>> {
         let values: Vec<f64> = match self {
             Self::Sum => group.iter().map(|one| one.reward).collect(),
+            Self::UnlessEquallyCorrect(config) => return filtered_values(config, group),
             Self::EachReward(rewards) => {
                 let weighted = rewards.iter().enumerate().map(|(at, reward)| {
                     let all = normalised(at, reward.omits_missing, group).into_iter();
@@ -88,6 +101,19 @@ impl Comparison {
         let values: Vec<f64> = self.values(group).into_iter().flatten().collect();
         values.windows(2).any(|pair| pair[0] != pair[1])
     }
+}
+
+fn filtered_values(config: &RunConfig, group: &[Arc<Completion>]) -> Vec<Option<f64>> {
+    let mut values = Comparison::from_aggregation(config).values(group);
+    let scores = Vec::from_iter(task_scores(config, group).into_iter().flatten());
+    // If `eval.reward` has scored no completion, nothing says that they are equally correct.
+    if !scores.is_empty() && scores.iter().all(|score| *score == scores[0]) {
+        let center = mean(values.iter().copied().flatten());
+        for value in values.iter_mut().flatten() {
+            *value = center;
+        }
+    }
+    values
 }
 
 /// Normalizes reward number `at` of each completion by its mean and standard deviation over the

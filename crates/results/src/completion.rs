@@ -196,11 +196,4 @@ impl RewardValue {
         let metrics = self.metrics.iter();
         metrics.map(|(name, value)| (format!("{}/{name}", self.name), *value))
     }
-
-    /// Returns the reward that decides whether a completion is correct. That is the one at index
-    /// `preferred` (`eval.reward`), or else the first that applies to the completion's dataset.
-    pub fn correctness_reward(rewards: &[Self], preferred: usize) -> Option<&Self> {
-        let mut candidates = rewards.get(preferred).into_iter().chain(rewards);
-        candidates.find(|reward| !reward.is_inapplicable)
-    }
 }

@@ -1,5 +1,5 @@
 //! The one figure by which a run's evaluations are compared: the accuracy if the reward is only ever
-//! 0 or 1, and otherwise the mean reward.
+//! 0 or 1, and otherwise the mean reward. A sum of rewards is always read as a mean.
 //!
 //! Two properties hold by construction, and `crates/records/src/properties.rs` tests them:
 //!
@@ -51,7 +51,7 @@ impl Measure {
 
     pub fn from_outcomes<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Self {
         let ranges = outcomes.into_iter().map(|outcome| RewardRange {
-            graded: outcome.reward.is_some_and(is_graded_value),
+            graded: outcome.is_sum || outcome.reward.is_some_and(is_graded_value),
             lowest: outcome.reward,
             highest: outcome.reward,
             lowest_correct: outcome.is_correct.then_some(outcome.reward).flatten(),

@@ -75,10 +75,13 @@ pub fn has_stopped_improving(evals: &[v1::EvalRecord], config: &RunConfig) -> bo
 fn is_perfect(evals: &[v1::EvalRecord], config: &RunConfig) -> bool {
     // A perfect score on one of several rewards, such as a format, doesn't mean that the task is solved.
     let is_whole_task = config.reward.len() <= 1 || config.doubtful_eval_reward().is_none();
-    if !is_whole_task || evals.last().is_none_or(|last| last.accuracy < 1.0) {
+    if !is_whole_task
+        || config.has_rival_rewards()
+        || evals.last().is_none_or(|last| last.accuracy < 1.0)
+    {
         return false;
     }
-    let reward = config.reward.get(config.eval_reward());
+    let reward = config.eval_reward();
     let rule = reward.map(|reward| reward.kind.rule());
     if rule.is_some_and(|rule| rule.measures_accuracy()) {
         return true;

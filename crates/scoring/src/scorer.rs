@@ -43,10 +43,7 @@ use crate::{ProgramSnapshot, RewardCaller, ScoringError, judge::JudgeClient};
 #[derive(Clone)]
 pub struct Scorer {
     rules: Arc<[ConfiguredReward]>,
-    /// The position of the reward that decides whether a completion is correct.
-    eval: usize,
-    /// Whether dynamic sampling replaces groups, which rules out rewards for whole steps.
-    has_dynamic_sampling: bool,
+    config: Arc<RunConfig>,
     reasoning: ReasoningMode,
     caller: Option<Arc<dyn RewardCaller>>,
 }
@@ -76,8 +73,7 @@ impl Scorer {
             .collect();
         Self {
             rules,
-            eval: config.eval_reward(),
-            has_dynamic_sampling: config.algorithm.max_resamples > 0,
+            config: Arc::new(config.clone()),
             reasoning: config.reasoning_mode(),
             caller,
         }
@@ -92,7 +88,7 @@ impl Scorer {
         try_join_all(programs.map(RewardProgram::load)).await?;
 
         let mut rules = self.rules.iter();
-        if self.has_dynamic_sampling
+        if self.config.algorithm.max_resamples > 0
             && let Some(rule) = rules.find(|rule| rule.step_program().is_some())
         {
             let reward = rule.name.clone();

@@ -346,7 +346,8 @@ fn check_comparable(member: &Preflight, first: Option<&Preflight>) -> Result<(),
             other: other.clone(),
         });
     }
-    if eval_reward(config) != eval_reward(&first.config) {
+    let has_other_sum = config.has_rival_rewards() && config.reward != first.config.reward;
+    if has_other_sum || eval_reward(config) != eval_reward(&first.config) {
         return Err(SweepError::OtherReward {
             other: other.clone(),
         });

@@ -33,6 +33,7 @@ impl GivenRewardFile {
             name: found.name.clone(),
             is_trl: found.is_trl,
             expects_prompt: found.expects_prompt,
+            reads: found.reads.clone(),
         };
         let contents = imported.contents.iter();
         let functions = contents.flat_map(|contents| &contents.functions);

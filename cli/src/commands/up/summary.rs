@@ -64,17 +64,27 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
             .map(|metric| (metric.name.clone(), metric.value));
         (!metrics.is_empty()).then(|| entries.collect::<Value>())
     };
+    let has_accuracy = !config.has_rival_rewards() || run_measure(summary).has_accuracy();
+    let mut accuracies = [
+        summary.accuracy_before,
+        summary.after_sft.as_ref().map(accuracy_of),
+        summary.accuracy_after,
+    ];
+    if !has_accuracy {
+        accuracies.fill(None);
+    }
+    let [before, after_sft, after] = accuracies;
     let mut report = json!({
-        "accuracy_before": mean(summary.accuracy_before),
-        "accuracy_before_interval": interval(summary.accuracy_before),
-        "accuracy_after_sft": mean(summary.after_sft.as_ref().map(accuracy_of)),
-        "accuracy_after": mean(summary.accuracy_after),
-        "accuracy_after_interval": interval(summary.accuracy_after),
+        "accuracy_before": mean(before),
+        "accuracy_before_interval": interval(before),
+        "accuracy_after_sft": mean(after_sft),
+        "accuracy_after": mean(after),
+        "accuracy_after_interval": interval(after),
         "reward_before": mean(summary.reward_before),
         "reward_after": mean(summary.reward_after),
         "eval_reward": config.eval.reward,
-        "labels": summary.labels,
-        "sources": summary.sources,
+        "labels": if has_accuracy { &summary.labels[..] } else { &[] },
+        "sources": if has_accuracy { &summary.sources[..] } else { &[] },
         "suites": summary.suites,
         "metrics_before": by_name(&summary.metrics_before),
         "metrics_after": by_name(&summary.metrics_after),

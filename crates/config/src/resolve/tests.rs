@@ -40,6 +40,36 @@ fn fork_of(parent: &Settings) -> Start<'_> {
 }
 
 #[test]
+fn a_stored_run_keeps_its_first_reward_as_accuracy_and_resamples_by_the_sum() {
+    let rewards = |names: &str| {
+        let tables = names
+            .chars()
+            .map(|name| format!("{{kind = 'python', name = '{name}', path = 'r.py'}}"));
+        format!("reward = [{}]\n", Vec::from_iter(tables).join(", "))
+    };
+    let resamples = "algorithm.max_resamples=2";
+    let mut stored = from_file(
+        &rewards("ab"),
+        &format!("{resamples} eval.reward=a"),
+        Start::New,
+    );
+    stored.choices.origins.remove("eval.reward");
+    let text = stored
+        .config
+        .to_toml()
+        .replace("resample_on = \"accuracy\"\n", "");
+    stored.config = RunConfig::from_toml(&text).unwrap();
+
+    for start in [Start::Resume(&stored), fork_of(&stored)] {
+        let config = from_file(&rewards("ab"), resamples, start).config;
+        assert_eq!(config.eval.reward.as_deref(), Some("a"));
+        assert_eq!(config.algorithm.resample_on, crate::ResampleOn::Reward);
+    }
+    let with_another = from_file(&rewards("abc"), "", fork_of(&stored));
+    assert_eq!(with_another.config.eval.reward, None);
+}
+
+#[test]
 fn a_fork_has_the_settings_of_a_new_run_with_the_same_choices() {
     let choices = [
         "sft.steps=4 data.epochs=2 data.held_out=7",

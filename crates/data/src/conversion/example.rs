@@ -113,7 +113,7 @@ pub fn read_example(
             && example.history().iter().any(has_reasoning),
         id: name(row, prefix, line),
         reasoning: read_trace(row, format.reasoning_field.as_deref())?.or(example.reasoning),
-        row: keeps_row.then(|| json(row).into()),
+        row: keeps_row.then(|| format.column_types.kept_row(row).into()),
         ..example
     })
 }

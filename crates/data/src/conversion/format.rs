@@ -5,6 +5,7 @@ use tina_reward::{CommaStyle, task::TaskName};
 
 use super::{
     choices::{ChoiceAnswer, Choices},
+    column_types::ColumnTypes,
     parts::Parts,
     tools::ToolReader,
 };
@@ -73,6 +74,8 @@ pub struct RowFormat {
     pub answers: Answers,
     /// Whether examples keep their whole row, which external reward programs need.
     pub keep_row: bool,
+    /// The types that the cells of a table have in that row. They are detected from all rows.
+    pub column_types: ColumnTypes,
     /// Whether rows are environment tasks, which are used unchanged and need no question or answer.
     pub is_task: bool,
     /// Whether rows hold token ids instead of a question.
@@ -111,6 +114,7 @@ impl Default for RowFormat {
             filter: Vec::new(),
             answers: Answers::Any,
             keep_row: false,
+            column_types: ColumnTypes::default(),
             is_task: false,
             is_tokenized: false,
         }

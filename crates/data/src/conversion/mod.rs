@@ -11,11 +11,13 @@
 //! - `target` reads a target through the run's task. `choices` handles multiple choice, `tools`
 //!   function calling, `code` programming problems, and `decisions` annotation exports.
 //! - `tokenized` reads rows that are already tokenized, whose labels give an `sft_example`.
-//! - `row_reward` says what the rewards need of a row, and `error` why a row isn't an example.
+//! - `row_reward` says what the rewards need of a row, and `column_types` which types its cells have for them.
+//! - `error` says why a row isn't an example.
 
 pub(crate) mod cells;
 pub(crate) mod choices;
 pub(crate) mod code;
+pub(crate) mod column_types;
 pub(crate) mod decisions;
 pub(crate) mod defaults;
 pub(crate) mod error;

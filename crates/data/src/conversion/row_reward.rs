@@ -12,6 +12,8 @@ pub struct RowReward {
     pub needs_answer: bool,
     /// Whether the reward compares with the reference answer, if the row has one.
     pub verifies: bool,
+    /// Whether it is a Python function of verl or TRL.
+    pub is_function: bool,
 }
 
 impl RowReward {
@@ -20,6 +22,7 @@ impl RowReward {
             filter: filter_of(reward),
             needs_answer: config.requires_references(reward),
             verifies: reward.kind.rule().verifier().is_some(),
+            is_function: matches!(reward.kind, RewardKind::Python(_)),
         }
     }
 

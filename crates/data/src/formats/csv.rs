@@ -12,6 +12,7 @@ use csv::{ByteRecord, StringRecord};
 use serde_json::Value;
 use tina_config::Repair;
 
+pub(super) use self::layout::names_its_columns;
 use self::{
     layout::TableLayout,
     records::{Records, trimmed},
@@ -58,6 +59,13 @@ pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
     input.consume(skipped);
     if layout.has_headings {
         how.warn(headings::warning(layout.above + 2, layout.above + 1));
+    } else if let Some(skipped) = layout.skipped {
+        how.warn(headings::warning(layout.above + 1, skipped + 1));
+    }
+    if how.options.all_csv_columns {
+        for warning in headings::renamed_warnings(&layout.names, &layout.fields) {
+            how.warn(warning);
+        }
     }
     let records = Records::new(input, layout.dialect, how.clone());
     let records = records.enumerate().skip(layout.first_data);
@@ -109,10 +117,10 @@ fn data_row(
 /// Returns whether a file looks like CSV or TSV, for files whose extension doesn't say so. The text
 /// must not be JSON, and either every line contains a tab or most lines have the same number of
 /// cells.
-pub(crate) fn is_table(start: &[u8]) -> bool {
+pub(crate) fn is_table(start: &[u8], how: &FileReading) -> bool {
     let mut lines = start.split(|byte| *byte == b'\n').take(HEADER_SEARCH_ROWS);
     let is_json = |line: &[u8]| matches!(line.trim_ascii().first(), Some(b'{' | b'['));
-    !lines.any(is_json) && (is_tabbed(start) || TableLayout::is_even(start))
+    !lines.any(is_json) && (is_tabbed(start) || TableLayout::is_even(start, how.options))
 }
 
 /// Returns whether every non-empty line contains a tab.
@@ -211,6 +219,69 @@ mod tests {
             cells(",text,label\n0,Hello,question\n")[0],
             ["Unnamed: 0", "text", "label"]
         );
+    }
+
+    #[test]
+    fn no_title_becomes_a_header() {
+        let questions = |separator: &str, decimals: &str| {
+            let row = |n| {
+                format!(
+                    "{n}{separator}What is {n} + 1?{separator}{}{decimals}\n",
+                    n + 1
+                )
+            };
+            (1..30).map(row).collect::<String>()
+        };
+        let (commas, semicolons) = (questions(",", ""), questions(";", ",5"));
+        for title in [
+            "Word problems,,\nAuthor:,A. Teacher,\n,,\n",
+            "Word problems, week 3\n",
+            "Word problems, week 3, class 4b\n",
+            "Task:,Addition\nDate:,2024-03-01\n\n",
+            "Name,Quiz 1,\nTeacher,A. Teacher,\n",
+            "# Exported on Monday, 4 March, by Ada\n",
+            &"A remark\n".repeat(15),
+        ] {
+            for names in [["id", "question", "answer"], ["Nr", "Frage", "Antwort"]] {
+                for (separator, rows) in [(",", &commas), (";", &semicolons)] {
+                    let text = format!("{title}{}\n{rows}", names.join(separator));
+                    let cells = cells(&text);
+                    assert_eq!(cells[0], names, "{text}");
+                    assert_eq!(
+                        (cells.len(), &*cells[1][1]),
+                        (30, "What is 1 + 1?"),
+                        "{text}"
+                    );
+                }
+            }
+        }
+
+        let text = format!("Author:,A. Teacher,\n,,\nid,question,answer\n{commas}");
+        assert_eq!(read_as(&text, &ReaderOptions::DEFAULT)[0].0, 4);
+        assert_eq!(read_as(&text, &crate::legacy::RELEASE_5ABD0F2F)[0].0, 3);
+    }
+
+    #[test]
+    fn no_row_becomes_a_header() {
+        for text in [
+            "word,synonym\nanswer,response\nbig,large\ntiny,small\nquick,fast\n",
+            "Wort,Art,\nHaus,Nomen,house\nrot,Adjektiv,red\ngehen,Verb,go\nFrage,Nomen,query\n",
+            "field,type\nquestion,text\nage,number\nname,text\ncity,text\n",
+            "question,level,\nWhy?,hard,so\nHow?,1,thus\nWho?,2,me\nWhen?,3,now\n",
+        ] {
+            assert_eq!(cells(text).len(), 5, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_doubt_about_the_header_is_reported() {
+        let text = "Author:,A. Teacher,\nquestion,answer,answer\nWhy?,so,thus\n";
+        let how = FileReading::default();
+        let input = utf8(std::io::Cursor::new(text)).unwrap();
+        assert_eq!(rows(input, "p.csv", &how).unwrap().count(), 1);
+        let warnings = how.take_warnings();
+        assert!(warnings[0].starts_with("row 2 is read as the header, and row 1 isn't"));
+        assert!(warnings[1].contains("column 3 is read as \"answer_2\""));
     }
 
     #[test]

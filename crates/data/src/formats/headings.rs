@@ -38,6 +38,29 @@ pub(crate) fn warning(header: usize, skipped: usize) -> String {
     )
 }
 
+/// Says which field a column with a repeated or missing name has got, because it may be the one that is meant.
+pub(crate) fn renamed_warnings<'a>(
+    header: impl IntoIterator<Item = &'a str>,
+    fields: impl IntoIterator<Item = &'a str>,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (place, (name, field)) in header.into_iter().zip(fields).enumerate() {
+        if name.is_empty() && place > 0 && !field.is_empty() {
+            warnings.push(format!(
+                "column {} has no name in the header, so it is read as {field:?}",
+                place + 1
+            ));
+        } else if !name.is_empty() && name != field {
+            warnings.push(format!(
+                "the header has {name:?} more than once, so column {} is read as {field:?}; check that the one \
+                 you mean is used",
+                place + 1
+            ));
+        }
+    }
+    warnings
+}
+
 /// Names unnamed columns by position, and numbers repeated names, so that no column is lost.
 pub(crate) fn unique_names(names: Vec<String>) -> Vec<String> {
     let mut unique: Vec<String> = Vec::new();

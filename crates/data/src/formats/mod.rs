@@ -7,7 +7,7 @@
 //! - `explode` makes several rows of one, and `token_rows` one row of a sentence's tokens.
 //! - `conversation` and `reasoning` parse the formats of chat messages in a field.
 //! - `field_names` and `file_names` know the usual names, and `reading` collects a reader's warnings.
-//! - `headings` skips group headings, and [`looks`] recognizes dates, addresses and labels.
+//! - `preamble` skips a title, and `headings` group headings. [`looks`] recognizes dates, addresses and labels.
 //! - `text` decodes text, `line_limit` refuses endless lines, and `object` and `backslashes` parse
 //!   JSON leniently. `cell_repairs` repairs the cells of tables.
 
@@ -30,6 +30,7 @@ pub(crate) mod object;
 pub(crate) mod paired;
 pub(crate) mod parallel;
 pub(crate) mod parquet;
+pub(crate) mod preamble;
 pub(crate) mod reading;
 pub(crate) mod reasoning;
 pub mod rows;

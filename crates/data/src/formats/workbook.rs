@@ -68,7 +68,7 @@ pub(crate) fn rows(path: &Path, name: &str, how: &FileReading) -> Result<Rows, D
     }
     let table = sheet.into_rows();
     let table = table.map_err(|error| DataError::invalid(name, error))?;
-    let header = Header::detect(&table)?;
+    let header = Header::detect(&table, how.options)?;
     if let Some(warning) = header.warning(&table) {
         how.warn(format!("{name}: {warning}"));
     }

@@ -115,6 +115,25 @@ impl SourceFile {
         parquet::list_labels(&self.parquet_path()?)
     }
 
+    /// Whether the extension says that the file has cells of text, and no types.
+    pub(crate) fn is_table(&self) -> bool {
+        matches!(
+            self.format(),
+            Some(DatasetFormat::Table | DatasetFormat::Workbook)
+        )
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.format() == Some(DatasetFormat::Json)
+    }
+
+    fn format(&self) -> Option<DatasetFormat> {
+        match self {
+            Self::Local(_) | Self::Hub(_) => DatasetFormat::from_extension(&self.to_string()).ok(),
+            Self::Labelled(_) | Self::Parallel(_) | Self::Paired(_) => None,
+        }
+    }
+
     fn parquet_path(&self) -> Option<PathBuf> {
         if DatasetFormat::from_extension(&self.to_string()) != Ok(DatasetFormat::Parquet) {
             return None;
@@ -244,7 +263,7 @@ fn text_rows(
         DatasetFormat::Json if labelled_lines::are_at_ends(start) => {
             Ok(labelled_lines::rows_with_final_labels(input, name))
         }
-        DatasetFormat::Json if !csv::is_table(start) => {
+        DatasetFormat::Json if !csv::is_table(start, how) => {
             Ok(nested::flatten(json::rows(input, name, how)?, how.options))
         }
         _ => csv::rows(input, name, how),

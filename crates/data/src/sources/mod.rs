@@ -4,10 +4,12 @@
 //!   built-in tasks.
 //! - `spec` resolves the sources of a config, `stream` converts a whole source, and `progress` reports
 //!   how far it has come.
-//! - `file` chooses the reader of a file, and `sample` reads the first rows.
+//! - `file` chooses the reader of a file, `sample` reads the first rows, and `columns` all of them for
+//!   their types.
 //! - `report` counts used and skipped rows, and `warnings` reports likely mistakes.
 
 pub(crate) mod arithmetic;
+pub(crate) mod columns;
 mod error;
 pub(crate) mod file;
 pub mod folder;

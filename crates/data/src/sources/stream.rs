@@ -8,6 +8,7 @@ use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 
 use super::{
     arithmetic,
+    columns::column_types,
     sample::sample_with_named_fields,
     shards::unread_shards_warning,
     warnings::{self, LabelCounts},
@@ -29,7 +30,7 @@ use crate::{
 /// Maximum number of distinct row errors that are shown. All bad rows are counted.
 const SHOWN: usize = 5;
 /// Number of rows in each batch that is parsed in parallel.
-const BATCH: usize = 8192;
+pub(super) const BATCH: usize = 8192;
 
 /// The examples of a source, and a report on its rows.
 #[derive(Clone, Debug, Default)]
@@ -113,6 +114,7 @@ fn stream_rows(
         Source::Files { .. } => {
             let mut format = format.clone();
             format.options = options;
+            format.column_types = column_types(&files, &format)?;
             format.completed(&sample, &fields)
         }
     };

@@ -14,7 +14,7 @@ use crate::{
     formats::reading::FileReading,
     input_text, read_example, read_for_evaluation, rewards_need_rows,
     rows::{Row, field, text},
-    sources::{sample::first_rows_as, warnings::repair_warnings},
+    sources::{columns::column_types, sample::first_rows_as, warnings::repair_warnings},
 };
 
 /// The usual fields for the question, the reference answer and the id, in the order of preference.
@@ -170,6 +170,7 @@ impl<'a> SuiteReader<'a> {
         bare.repairs = repairs;
         bare.needs_answer = needs_answers(suite, config);
         bare.keep_row = rewards_need_rows(config);
+        bare.column_types = column_types(files, &bare)?;
         bare.signature_from.clone_from(&config.data.signature_from);
         bare.task = config.data.task.filter(|task| !task.has_own_metrics());
 
@@ -190,7 +191,8 @@ impl<'a> SuiteReader<'a> {
             bare.context_fields.clone_from(&config.data.context_fields);
         }
 
-        let format = of_calls.unwrap_or_else(|| bare.completed(&sample, &fields));
+        let mut format = of_calls.unwrap_or_else(|| bare.completed(&sample, &fields));
+        format.column_types.clone_from(&bare.column_types);
         Ok(Self {
             config,
             suite,
@@ -245,7 +247,7 @@ impl<'a> SuiteReader<'a> {
         let has_other_columns =
             self.bare.question_field != data.question_field || *used != data.answer_field;
         if has_other_columns && !needs_answers(self.suite, self.config) {
-            let reward = &self.config.reward.get(self.config.eval_reward())?.name;
+            let reward = &self.config.eval_reward()?.name;
             return Some(format!(
                 "{name} has other columns than the training set, but is scored by the run's reward {reward:?}. \
                  For the paper's prompt and the answer verifier, use --prompt paper or eval.suite_prompt = \"paper\"."

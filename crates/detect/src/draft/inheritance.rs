@@ -87,7 +87,7 @@ impl Draft {
             }
         }
 
-        if let Some(reward) = config.reward.get(config.eval_reward())
+        if let Some(reward) = config.eval_reward()
             && !self.has_given_reward
             && request.task.is_none()
         {
@@ -206,7 +206,7 @@ impl Draft {
 
     fn inherit_reward(&mut self, run: &TeacherRun, reward: &Reward, own: &mut Distillation) {
         let TeacherRun { name, config, .. } = run;
-        let section = format!("reward.{}", config.eval_reward());
+        let section = format!("reward.{}", config.eval_reward_index().unwrap_or_default());
         let mut toml = format!(
             "[[reward]]\n# The reward that the teacher was evaluated with.\nkind = {}\nname = {}\n",
             text(reward.kind.as_str()),

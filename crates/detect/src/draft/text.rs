@@ -31,7 +31,7 @@ impl Draft {
              [run]\nname = {}\n# Ctrl-C stops the run early and saves it; the same command with --resume continues it.\n\
              steps = {}\n\n\
              [model]\n# Larger models can learn harder tasks, but are slower.\nsource = {}\n{}\n\
-             [data]\n{}\n{}{}{}\
+             [data]\n{}\n{}{}\
              {}{}",
             text(&self.name),
             (self.sft.as_ref()).map_or(self.rl_steps, |schedule| schedule.steps as u64),
@@ -39,8 +39,8 @@ impl Draft {
             Self::dtype(),
             self.data(),
             self.sampling(),
-            self.rl_algorithm(),
-            self.sft_sections(),
+            self.rewards
+                .add_eval_keys(self.rl_algorithm() + &self.sft_sections()),
             self.rewards.toml,
             self.length_reward(),
         )

@@ -72,6 +72,20 @@ pub(super) fn rival_answers<'a>(
         }
     }
 
+    // A column that was appended without a name says nothing about itself, even if it looks like row numbers.
+    if !roles.input.name.is_generated() && target.name.target_weight() < TARGET_NAME {
+        for column in &table.columns {
+            if column.name.is_generated()
+                && column.place > roles.input.place
+                && column.filled > 0.5
+                && !column.overlaps(target)
+                && !rivals.iter().any(|rival| rival.overlaps(column))
+            {
+                rivals.push(column);
+            }
+        }
+    }
+
     // Further layers of tags get a note, and an annotator's decisions select rows.
     let is_layer = |column: &Column| {
         column.value_type == ValueType::Tags && target.value_type == ValueType::Tags
@@ -113,10 +127,15 @@ pub(crate) fn about_default_fields(
             && !agrees(column)
     };
     let close = singles.filter(|candidate| candidate.score + RIVAL_MARGIN >= own.score);
-    let rivals: Vec<&Column> = close
+    let mut rivals: Vec<&Column> = close
         .map(|candidate| candidate.columns[0])
         .filter(is_rival)
         .collect();
+    // A second column of the same name may have corrections, whatever its values look like.
+    if rivals.is_empty() {
+        let repeated = table.column(&format!("{}_2", answer.path));
+        rivals.extend(repeated.filter(|column| column.cells != answer.cells));
+    }
     (!rivals.is_empty()).then(|| about_answer(request, found, &rivals))
 }
 

@@ -13,9 +13,13 @@ use super::{AdapterReport, EvaluationReport, SuiteReport};
 
 impl EvaluationReport {
     pub fn markdown(&self) -> String {
+        let scorer = match &*self.reward {
+            "" => "the sum of the rewards".to_owned(),
+            name => format!("the reward {name:?}"),
+        };
         let mut text = format!(
             "# Evaluation\n\n{}: {} per example, temperature {}, top-p {}, {} tokens at most, {}, \
-             seed {}, scored by the reward {:?}. Ranges are 95 % confidence intervals over examples.\n\n",
+             seed {}, scored by {scorer}. Ranges are 95 % confidence intervals over examples.\n\n",
             self.model,
             completions(self.samples),
             self.temperature,
@@ -26,7 +30,6 @@ impl EvaluationReport {
                 _ => "the config's prompt",
             },
             self.seed,
-            self.reward,
         );
 
         text += &results(self);

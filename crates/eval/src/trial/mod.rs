@@ -22,6 +22,7 @@ use tina_prepare::{PrepareError, initial_policy::PASS_RATE_SAMPLES, learning_rat
 use tina_reply::{ParsedReply, ReplyFormat};
 use tina_results::{
     Completion,
+    outcome::Outcome,
     statistics::{Estimate, Tally, mean_share, pass_at_1},
 };
 use tina_reward::ReferenceAnswer;
@@ -62,6 +63,8 @@ pub struct Trial {
     pub right: Estimate,
     /// This is false if pure distillation has no reference answers, so that `right` says nothing.
     pub is_measured: bool,
+    /// This is false if several rewards could mean correctness. `right` then says nothing either.
+    pub has_accuracy: bool,
     /// The fraction of completions truncated at `sampling.max_tokens`.
     pub truncated_share: f64,
     pub max_tokens: u32,
@@ -73,7 +76,8 @@ pub struct Trial {
     /// The group size, `algorithm.completions_per_prompt`.
     pub completions_per_prompt: u32,
     /// The forecast fraction of groups with a nonzero advantage in the first ten RL steps. It is
-    /// `None` if `data.pass_rate` would filter out every example that was tried, and in pure distillation.
+    /// `None` if `data.pass_rate` would filter out every example that was tried, without an accuracy, and in
+    /// pure distillation.
     pub groups_with_signal: Option<Estimate>,
     /// The number of SFT steps before RL starts.
     pub warmup_steps: u64,
@@ -157,7 +161,8 @@ impl Trial {
         let tallies = examples.iter().map(|example| tally(&example.answers));
         let right = pass_at_1(&tallies.collect::<Vec<_>>());
         let size = config.algorithm.completions_per_prompt;
-        let forecast = forecast(config, &examples);
+        let has_accuracy = has_accuracy(config, &examples);
+        let forecast = has_accuracy.then(|| forecast(config, &examples)).flatten();
         let signal = |size| {
             let chances = forecast
                 .as_ref()
@@ -182,6 +187,7 @@ impl Trial {
             samples: samples.completions_per_example,
             right,
             is_measured: is_measured(config, &examples),
+            has_accuracy,
             max_tokens: config.max_tokens(),
             truncated_share: share(&examples, |one| one.completion.is_truncated()),
             unreadable_share: findings.unreadable,
@@ -191,6 +197,11 @@ impl Trial {
             groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
             advice: match teacher.as_ref().map(|teacher| teacher.advise(config)) {
                 Some(advice) if advice.key.is_some() || config.is_pure_distillation() => advice,
+                _ if !has_accuracy && let Some(question) = config.eval_reward_question() => {
+                    let reason =
+                        format!("accuracy and the learning signal are unknown, so {question}");
+                    Advice::change("eval.reward", None, reason)
+                }
                 // Rewards that train need their own advice too.
                 _ => advise(config, &findings),
             },
@@ -230,6 +241,11 @@ fn examples(
 fn is_measured(config: &RunConfig, examples: &[TrialExample]) -> bool {
     let mut prompts = examples.iter().map(|example| &example.prompt);
     prompts.all(|prompt| config.can_measure(prompt.reference.text()))
+}
+
+fn has_accuracy(config: &RunConfig, examples: &[TrialExample]) -> bool {
+    let mut answers = examples.iter().flat_map(|example| &example.answers);
+    answers.any(|one| Outcome::from_completion(&one.completion, Some(config)).has_correctness())
 }
 
 /// Returns the fraction of all completions that satisfy `predicate`.
@@ -284,8 +300,11 @@ fn scored(config: &RunConfig, answers: &[TrialCompletion]) -> ScoredCompletions 
     answers
         .iter()
         .filter_map(|one| {
-            let reward = one.completion.rewards.get(config.eval_reward())?;
-            Some((one.completion.correct, reward.value?))
+            let outcome = Outcome::from_completion(&one.completion, Some(config));
+            if outcome.is_unscored {
+                return None;
+            }
+            Some((outcome.is_correct, outcome.reward?))
         })
         .collect()
 }

@@ -97,15 +97,16 @@ pub fn best_completions(
 /// already measured some examples, returns one measurement for those and one for the rest.
 /// Otherwise returns a single measurement of all examples.
 pub fn parts(policy: InitialPolicy<'_>, data: &Dataset) -> Result<Vec<Measurement>, PrepareError> {
-    let judge = || policy.run.reward.get(policy.run.eval_reward()).cloned();
-    let measure = |data| {
-        Measurement::new(
-            policy,
-            data,
-            PASS_RATE_SAMPLES,
-            judge().into_iter().collect(),
-        )
-    };
+    let mut rewards = Vec::new();
+    for (index, reward) in policy.run.reward.iter().enumerate() {
+        if policy
+            .run
+            .scores_evaluations(&format!("reward.{index}.kind"))
+        {
+            rewards.push(reward.clone());
+        }
+    }
+    let measure = |data| Measurement::new(policy, data, PASS_RATE_SAMPLES, rewards.clone());
     let whole = measure(data.train_to_evaluate());
     let (trial, others) = trial_measurement(policy, data);
     if !trial.has_own_copy() && (whole.is_begun() || trial.done()?.is_none()) {

@@ -102,9 +102,10 @@ impl Rescue<'_> {
 
     /// Returns the name of the reward or metric that measures the task itself.
     pub(super) fn task_reward(&self) -> Option<String> {
-        let name = match self.config.reward.get(self.config.eval_reward()) {
+        let name = match self.config.eval_reward() {
             Some(reward) if is_penalty(reward) => return None,
             Some(reward) => &reward.name,
+            None if self.config.has_rival_rewards() => return None,
             // An environment's score is its first reward.
             None => &self.steps.last()?.rewards.first()?.name,
         };

@@ -92,7 +92,7 @@ fn rival_advice(rescue: Rescue<'_>, fall: &Fall) -> Option<String> {
         }
 
         largest_gain = gain;
-        let remedy = if index == rescue.config.eval_reward() {
+        let remedy = if Some(index) == rescue.config.eval_reward_index() {
             "Read the completions with the highest rewards, and make it stricter.".to_owned()
         } else {
             let setting = format!(

@@ -5,6 +5,7 @@ use tina_metrics::Metric;
 use tina_proto::v1::NoSignal;
 
 use crate::{
+    Comparison,
     advice::{
         entropy_collapse,
         history::{History, mean_over},
@@ -94,8 +95,13 @@ pub(super) fn equal_rewards(history: &History<'_>) -> Note {
 /// Says what the groups without a signal have in common.
 fn by_correctness(history: &History<'_>) -> Note {
     let share = history.mean(Metric::GroupsWithoutSignal).unwrap_or(0.0);
+    let comparison = history.config.map(Comparison::new);
+    let cause = match comparison {
+        Some(Comparison::UnlessEquallyCorrect(_)) => "did the task equally well",
+        _ => "got the same reward",
+    };
     let symptom = format!(
-        "{} of groups had no learning signal {}, because all their {} got the same reward.",
+        "{} of groups had no learning signal {}, because all their {} {cause}.",
         percent(share),
         history.lately(),
         history.rollouts()
@@ -129,6 +135,7 @@ fn by_correctness(history: &History<'_>) -> Note {
         config.algorithm.max_resamples == 0
             && config.algorithm.entropy_bonus == 0.0
             && !config.scores_whole_steps()
+            && !config.has_rival_rewards()
     });
     let skip = if can_resample {
         "replace such groups by dynamic sampling (algorithm.max_resamples)"

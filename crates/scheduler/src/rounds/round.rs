@@ -62,7 +62,7 @@ impl fmt::Display for AllowedVersions {
 pub(crate) struct RoundShape {
     pub(crate) groups: u32,
     pub(crate) per_group: u32,
-    /// How many times dynamic sampling may replace a group whose rewards are all equal.
+    /// How many times dynamic sampling may replace a group without any advantage.
     pub(crate) max_resamples: u32,
     pub(crate) comparison: Comparison,
 }
@@ -403,7 +403,7 @@ impl Round {
         }
     }
 
-    /// Marks a sample as done. If that completes a group whose rewards are all equal, dynamic
+    /// Marks a sample as done. If that completes a group without any advantage, dynamic
     /// sampling replaces the group.
     fn finish(&mut self, id: SampleId, scored: Arc<Completion>, now: Duration) {
         self.tokens += scored.tokens().len() as u64;

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import importlib.util
 import inspect
 import json
@@ -139,13 +140,14 @@ def reads_messages(function: Callable[..., Any], source: Source) -> bool:
 
 
 def parsed(value: Any) -> Any:
-    """Parses a list or an object that the dataset stores as JSON text, as a CSV file must."""
+    """Parses a list or an object that the dataset stores as text, in JSON or as pandas writes it to CSV."""
     if not isinstance(value, str) or not value.startswith(("{", "[{")):
         return value
-    try:
-        return json.loads(value)
-    except ValueError:
-        return value
+    for parse in (json.loads, ast.literal_eval):
+        with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError):
+            if isinstance(result := parse(value), (dict, list)):
+                return result
+    return value
 
 
 def result_after(marker: str | None, reference: Any) -> Any:
@@ -158,16 +160,21 @@ def result_after(marker: str | None, reference: Any) -> Any:
 
 def verl_arguments(request: Json, keys: Json) -> Json:
     row = request["row"] or {}
+    own_info = parsed(row.get("extra_info"))
+    # verl adds these for a completion of one turn. Its `num_turns` counts the prompt too.
+    extra_info: Json = {"num_turns": 2, "rollout_reward_scores": {}, "turn_scores": [], "tool_rewards": []}
+    if isinstance(own_info, dict):
+        extra_info |= own_info
     arguments = {
         "data_source": row.get("data_source"),
         "solution_str": (request["prompt"] if keys["with_prompt"] else "") + request["completion"],
         "ground_truth": result_after(keys["ground_truth_after"], request["reference"]),
-        "extra_info": row,
+        "extra_info": extra_info | row,
     }
     reward_model = parsed(row.get("reward_model"))
     if isinstance(reward_model, dict) and "ground_truth" in reward_model:
         arguments["ground_truth"] = reward_model["ground_truth"]
-        arguments["extra_info"] = row.get("extra_info") or {}
+        arguments["extra_info"] = extra_info if isinstance(own_info, dict) or not own_info else own_info
     return arguments
 
 
@@ -310,7 +317,7 @@ class RewardFunction:
         def log_metric(name: str, value: float) -> None:
             log_extra(name, [value] * len(extras))
 
-        rows = [request["row"] or {} for request in requests]
+        rows = [dict.fromkeys(request.get("absent_fields", [])) | (request["row"] or {}) for request in requests]
         columns = {name: [row.get(name) for row in rows] for name in {name: None for row in rows for name in row}}
         for name in ("prompt", "completion"):
             columns.pop(name, None)

@@ -56,6 +56,8 @@ pub struct FoundFunction {
     pub is_trl: bool,
     /// Whether it looks for the start of the model's turn in `solution_str`.
     pub expects_prompt: bool,
+    /// The names under which it may read columns.
+    pub reads: Vec<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from call_function import FAILURES, ConfigError, RewardFunction, load_module, private_streams, report
 from reward_signature import REWARD_PARAMETERS, Signature
-from reward_source import Source, bindings, top_level
+from reward_source import DEFINITIONS, Source, bindings, constants, names_read, top_level
 
 if TYPE_CHECKING:
     Json = dict[str, Any]
@@ -164,9 +164,25 @@ class Selection:
         kind = value if inspect.isclass(value) else type(value)
         return is_defined_here and has_reward_method(kind, [name for name in vars(kind) if not name.startswith("_")])
 
+    def arguments_read(self, name: str) -> list[str]:
+        """Returns the parameters that a reward uses, and the strings that may be keys of its `**kwargs`."""
+        signature = self.chosen[name].signature
+        parameters = set(signature.parameters)
+        # The code of an imported function isn't in this file, so all its parameters count.
+        definitions = [node for node in self.source.bindings.get(name, []) if isinstance(node, DEFINITIONS)]
+        if definitions:
+            parameters &= names_read(definitions)
+        strings = [*signature.constants, *constants(definitions)]
+        return sorted(parameters | {text for text in strings if isinstance(text, str) and text.isidentifier()})
+
     def to_json(self) -> Json:
         functions = [
-            {"name": name, "is_trl": function.is_trl, "expects_prompt": function.expects_prompt()}
+            {
+                "name": name,
+                "is_trl": function.is_trl,
+                "expects_prompt": function.expects_prompt(),
+                "reads": self.arguments_read(name),
+            }
             for name, function in self.chosen.items()
         ]
         left_out = [{"name": name, "reason": self.left_out[name]} for name in self.values if name in self.left_out]

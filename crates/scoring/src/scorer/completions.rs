@@ -215,10 +215,7 @@ impl Scorer {
         let input = self
             .has_external_scorers()
             .then(|| ScoringInput::new(&to_score, plain_prompt(tokenizer, prompt)));
-        let verifier = self
-            .rules
-            .get(self.eval)
-            .and_then(|rule| rule.reward.kind.rule().verifier());
+        let verifier = self.config.eval_verifier();
         let rewards = self.score_builtin(&to_score);
         let answer = verifier.and_then(|verifier| to_score.view.answer(verifier));
 
@@ -237,10 +234,11 @@ impl Scorer {
             .map(|rule| rule.applies_to(completion))
             .collect();
         // A test set may lack the field by which the rewards share out the training rows.
-        if !applies.contains(&true)
-            && let Some(own) = applies.get_mut(self.eval)
-        {
-            *own = true;
+        if !applies.contains(&true) {
+            match self.config.eval_reward_index() {
+                Some(own) => applies[own] = true,
+                None => applies.fill(true),
+            }
         }
 
         let mut values = Vec::with_capacity(applies.len());

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tina_base::{GroupId, Purpose, RoundId};
-use tina_data::{Prompt, object};
+use tina_data::{Prompt, TypedRow};
 use tina_model_files::Tokenizer;
 use tina_reward::{CompletionTokens, CompletionView, llm_judge::JudgeTask};
 
@@ -44,12 +44,18 @@ impl ScoringInput {
             "prompt": view.reply.prompt(),
             "tokens": view.tokens.count(),
             "truncated": view.truncated,
-            "row": completion.row.and_then(|row| object(row).ok()),
+            "row": null,
             "example": completion.example_id,
             "group": completion.group.number(),
             "step": round.step(),
             "evaluation": round.purpose() == Purpose::Eval,
         });
+        if let Some(row) = completion.row.and_then(TypedRow::from_kept) {
+            request["row"] = row.fields.into();
+            if let Some(names) = row.absent {
+                request["absent_fields"] = names;
+            }
+        }
         // The input of `tina reward` may have no token ids.
         if let CompletionTokens::Ids(ids) = view.tokens {
             request["token_ids"] = ids.into();

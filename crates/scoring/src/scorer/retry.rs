@@ -106,7 +106,8 @@ impl Scorer {
         let has_caller = self.rules.iter().any(|rule| rule.is_computed_by_caller());
         let mut policies = Vec::new();
         for (at, rule) in self.rules.iter().enumerate() {
-            let is_needed = rule.reward.weight != 0.0 || at == self.eval;
+            let is_needed =
+                rule.reward.weight != 0.0 || Some(at) == self.config.eval_reward_index();
             policies.push(if rule.external.is_none() || !is_needed || has_caller {
                 RetryPolicy::Never
             } else if rule.step_program().is_some() {

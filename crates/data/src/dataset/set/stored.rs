@@ -101,8 +101,18 @@ impl Dataset {
             .file
             .and_then(|path| inherited_options(path, &preparation, config));
         let options = inherited.unwrap_or_default();
+        let mut data = Self::read_again_as(config, renderer, note, earlier.digest, options)?;
+
+        // A run without a copy is older than column types, which its digest doesn't cover.
+        if earlier.file.is_some_and(|path| !path.exists())
+            && data.options.column_types
+            && earlier.digest == Some(&data.digest())
+        {
+            let untyped = &legacy::RELEASE_ECF63490;
+            data = Self::read_again_as(config, renderer, note, earlier.digest, untyped)?;
+        }
         let snapshot = ExampleSnapshot {
-            data: Self::read_again_as(config, renderer, note, earlier.digest, options)?,
+            data,
             preparation,
             origin: None,
         };
@@ -129,9 +139,15 @@ fn inherited_options(
         return Some(options);
     }
 
-    // Other settings may need what the oldest rules lack, so only their repairs are kept.
-    let keeps_repairs = !options.verbatim && config.data.repairs.is_empty();
-    (keeps_repairs && wanted.has_files_of(&header.preparation)).then_some(&legacy::RELEASE_F375C287)
+    if !wanted.has_files_of(&header.preparation) || options.column_types {
+        return None;
+    }
+
+    // Other settings may need what the oldest rules lack, so only their repairs and their texts are kept.
+    if !options.verbatim && config.data.repairs.is_empty() {
+        return Some(&legacy::RELEASE_F375C287);
+    }
+    Some(&legacy::RELEASE_ECF63490)
 }
 
 struct StoredExamples {
@@ -288,4 +304,39 @@ fn compressed_lines(values: impl IntoIterator<Item = impl Serialize>) -> io::Res
     let mut encoder = GzEncoder::new(Vec::new(), Compression::new(2));
     encoder.write_all(&text)?;
     encoder.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_fork_with_other_settings_gives_rewards_the_types_that_its_parent_gave() {
+        let preparation = |system_prompt: &str, content: &str| {
+            let settings = json!({"data.system_prompt": system_prompt});
+            json!({"settings": settings, "sources": [{"content": content}], "model": null})
+        };
+        let has_types = |reader: &str, wanted: Value| {
+            let parent = preparation("a", "file");
+            let header =
+                json!({"version": VERSION, "reader": reader, "preparation": parent, "index": null});
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, compressed_lines([header]).unwrap()).unwrap();
+            let config = RunConfig::from_toml("run.name = 'r'\nmodel.source = 'hf:a/b'").unwrap();
+            let wanted = serde_json::from_value(wanted).unwrap();
+            inherited_options(file.path(), &wanted, &config)
+                .unwrap_or_default()
+                .column_types
+        };
+
+        let stored = legacy::RELEASE_5ABD0F2F.name;
+        assert!(!has_types(stored, preparation("b", "file")));
+        assert!(has_types(stored, preparation("b", "another file")));
+        assert!(has_types(
+            ReaderOptions::DEFAULT.name,
+            preparation("b", "file")
+        ));
+    }
 }

@@ -15,6 +15,7 @@ use crate::{
     formats::{
         field_names::{is_known, is_question},
         headings::{names_below_headings, unique_names},
+        preamble,
         reading::FileReading,
     },
     looks::{is_address, is_date, mostly, recur},
@@ -40,7 +41,7 @@ pub(super) struct TableLayout {
     /// The header as it is written.
     pub(super) names: StringRecord,
     /// The field of each column. A column with an empty one is left out.
-    fields: StringRecord,
+    pub(super) fields: StringRecord,
     /// Index of the table's first row, after any title.
     pub(super) first: usize,
     /// Index of the first row below the header.
@@ -51,6 +52,8 @@ pub(super) struct TableLayout {
     pub(super) is_padded: bool,
     /// Number of lines before the table.
     pub(super) above: usize,
+    /// Number of lines before a row with several cells that is taken for part of the title.
+    pub(super) skipped: Option<usize>,
     /// Whether the table's first row has group headings, and the names are in the second.
     pub(super) has_headings: bool,
     /// Whether a row may have more cells than the first one. Only a tab is safe to take for a
@@ -68,6 +71,8 @@ struct CandidateSplit {
     /// Index of the first row that has several cells or a known question column name. This skips
     /// titles, which have one cell.
     first: Option<usize>,
+    /// Number of lines before a row with several cells that `first` is below.
+    skipped: Option<usize>,
     /// Number of non-empty cells in the first row.
     cells: usize,
     /// Whether most rows have as many cells as the first row.
@@ -76,10 +81,11 @@ struct CandidateSplit {
 
 impl TableLayout {
     /// Returns whether some separator splits most lines into the same number of cells.
-    pub(super) fn is_even(start: &[u8]) -> bool {
+    pub(super) fn is_even(start: &[u8], options: &'static ReaderOptions) -> bool {
+        let how = FileReading::new(options, Repairs::ALL);
         let mut splits = SEPARATORS
             .iter()
-            .map(|separator| CandidateSplit::by(start, *separator, Repairs::ALL));
+            .map(|separator| CandidateSplit::by(start, *separator, &how));
         splits.any(|split| split.is_even && split.records.len() >= MIN_CONSISTENT_ROWS)
     }
 
@@ -89,7 +95,7 @@ impl TableLayout {
         let splits = separators
             .iter()
             .rev()
-            .map(|separator| CandidateSplit::by(start, *separator, how.repairs));
+            .map(|separator| CandidateSplit::by(start, *separator, how));
         let best = splits.max_by_key(|split| {
             // A valid table of one column isn't split because some of its texts have a semicolon.
             let is_one_column = options.verbatim
@@ -101,9 +107,10 @@ impl TableLayout {
                 && separators[0] == b'\t'
                 && split.dialect.separator == b'\t'
                 && (split.first.is_some() || !is_one_column);
-            (split.is_even, first, is_expected, split.cells)
+            let header = options.table_preambles.then(|| split.header_fit());
+            (split.is_even, header, first, is_expected, split.cells)
         });
-        let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0], how.repairs));
+        let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0], how));
         let first = split.first.unwrap_or(0);
         let mut rows = split.records.into_iter().skip(first);
         let (above, names) = rows.next().unwrap_or_default();
@@ -133,6 +140,7 @@ impl TableLayout {
             first_data: first + usize::from(has_headings) + usize::from(!lacks_header),
             explanations: if lacks_header { 0 } else { explanations(&rest) },
             is_padded: split.is_padded && !lacks_header,
+            skipped: split.skipped,
             has_headings,
             above,
             is_ragged: lacks_header
@@ -179,8 +187,8 @@ fn field_names(
 }
 
 impl CandidateSplit {
-    fn by(start: &[u8], separator: u8, repairs: Repairs) -> Self {
-        let dialect = Dialect::detect(start, separator, repairs);
+    fn by(start: &[u8], separator: u8, how: &FileReading) -> Self {
+        let dialect = Dialect::detect(start, separator, how.repairs);
         let written: Vec<(usize, ByteRecord)> =
             Records::new(start, dialect, FileReading::default())
                 .take(HEADER_SEARCH_ROWS + SAMPLE)
@@ -193,7 +201,19 @@ impl CandidateSplit {
         let filled = |record: &ByteRecord| record.iter().filter(|cell| !cell.is_empty()).count();
         let is_name = |cell: &[u8]| std::str::from_utf8(cell).is_ok_and(is_question);
         let mut firsts = records.iter().take(HEADER_SEARCH_ROWS);
-        let first = firsts.position(|(_, row)| filled(row) > 1 || row.iter().any(is_name));
+        let mut first = firsts.position(|(_, row)| filled(row) > 1 || row.iter().any(is_name));
+        let mut skipped = None;
+        let top = first.unwrap_or(0);
+        if how.options.table_preambles
+            && let Some(lower) = below_preamble(&written[top..])
+        {
+            let mut above = records[..top + lower].iter();
+            skipped = above
+                .find(|(_, row)| filled(row) > 1)
+                .map(|(line, _)| *line);
+            first = Some(top + lower);
+        }
+
         let none = ByteRecord::new();
         let names = first.map_or(&none, |first| &records[first].1);
         let rest = first.map_or(&[][..], |first| &records[first + 1..]);
@@ -203,12 +223,56 @@ impl CandidateSplit {
         Self {
             dialect,
             first,
+            skipped,
             cells,
             is_even,
             is_padded: first.is_some_and(|first| is_padded(&written[first].1)),
             records,
         }
     }
+
+    /// A title with a comma and rows with decimal commas also split evenly at commas, but their header doesn't.
+    fn header_fit(&self) -> HeaderFit {
+        let (Some(first), true) = (self.first, self.is_even) else {
+            return HeaderFit::default();
+        };
+        let header = &self.records[first].1;
+        let mut next = self.records[first + 1..].iter().take(HEADER_SEARCH_ROWS);
+        let mut names = header.iter().flat_map(std::str::from_utf8);
+        HeaderFit {
+            has_known_name: names.any(|name| is_known(name) && !name.ends_with(':')),
+            splits_next_rows: next.all(|(_, row)| row.len() > 1),
+        }
+    }
+}
+
+/// How much the first row of a split looks like a header. The first field counts the most.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct HeaderFit {
+    has_known_name: bool,
+    splits_next_rows: bool,
+}
+
+fn below_preamble(records: &[(usize, ByteRecord)]) -> Option<usize> {
+    let text = |cell| String::from_utf8_lossy(cell).into_owned();
+    let rows = records
+        .iter()
+        .map(|(_, row)| row.iter().map(text).collect());
+    let rows: Vec<Vec<String>> = rows.collect();
+    preamble::header_below(&Vec::from_iter(rows.iter().map(Vec::as_slice)))
+}
+
+/// Returns whether a row's cells are unlike the numbers, dates or questions below them, and none is a value.
+pub(crate) fn names_its_columns(row: &StringRecord, rest: &[StringRecord]) -> bool {
+    let rest = Vec::from_iter(rest);
+    let columns = filled_columns(row, &rest);
+    let is_value = |column: &Column<'_>| {
+        column.values.contains(&column.first)
+            || is_one_of(column.first, &column.values) == Some(true)
+    };
+    rest.len() >= MIN_ROWS
+        && columns.iter().any(Column::starts_with_name)
+        && !columns.iter().any(is_value)
 }
 
 fn is_padded(row: &ByteRecord) -> bool {

@@ -9,6 +9,7 @@ use crate::{
         csv,
         field_names::is_question,
         headings::{self, names_below_headings, unique_names},
+        preamble,
         reading::FileReading,
         text::utf8,
     },
@@ -20,9 +21,10 @@ const HEADER_SEARCH_ROWS: usize = 10;
 /// Number of rows that are examined to tell a header from data.
 const SAMPLE: usize = 100;
 
-/// The CSV reader only sees the rows below any group headings.
+/// The CSV reader only sees the rows below any title and group headings.
 const WITHOUT_HEADINGS: ReaderOptions = ReaderOptions {
     csv_group_headings: false,
+    table_preambles: false,
     ..ReaderOptions::DEFAULT
 };
 
@@ -38,7 +40,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    pub(super) fn detect(rows: &[SheetRow]) -> Result<Self, DataError> {
+    pub(super) fn detect(rows: &[SheetRow], options: &ReaderOptions) -> Result<Self, DataError> {
         if rows.is_empty() {
             return Ok(Self::default());
         }
@@ -46,10 +48,11 @@ impl Header {
             |row: &SheetRow| filled(row) > 1 || row.cells.iter().any(|cell| is_question(cell));
         let mut candidates = rows.iter().take(HEADER_SEARCH_ROWS);
         let mut first = candidates.position(starts_table).unwrap_or(0);
+        if options.table_preambles {
+            first += preamble::header_below(&sample(&rows[first..])).unwrap_or(0);
+        }
         let mut names = rows[first].cells.clone();
-        let cells = rows[first..].iter().take(SAMPLE + 2);
-        let cells: Vec<&[String]> = cells.map(|row| &row.cells[..]).collect();
-        if let Some(lower) = names_below_headings(&cells) {
+        if let Some(lower) = names_below_headings(&sample(&rows[first..])) {
             first += 1;
             names = lower;
         }
@@ -75,6 +78,13 @@ impl Header {
         let skipped = rows[..self.first].iter().find(|row| filled(row) > 1)?;
         Some(headings::warning(rows[self.first].number, skipped.number))
     }
+}
+
+fn sample(rows: &[SheetRow]) -> Vec<&[String]> {
+    rows.iter()
+        .take(SAMPLE + 2)
+        .map(|row| &row.cells[..])
+        .collect()
 }
 
 fn filled(row: &SheetRow) -> usize {

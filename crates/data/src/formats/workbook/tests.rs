@@ -143,6 +143,10 @@ fn the_header_is_found_and_every_column_is_named() {
         [(6, plain)]
     );
     assert_eq!(
+        read_table("Our quiz\nAuthor:;A. Teacher\nDate:;Monday\n\nid;question;answer\n7;q;a"),
+        [(6, json!({"id": "7", "question": "q", "answer": "a"}))]
+    );
+    assert_eq!(
         read_table("id;Quiz;\n;question;answer\n7;q;a"),
         [(3, json!({"id": "7", "question": "q", "answer": "a"}))]
     );
