@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RunConfig, SetKey, aliases::Spelling};
+use super::{RunConfig, SetKey, aliases::Spelling, public::public_toml};
 
 /// These keys and sections say where a run computes and is stored, and not what it learns.
 const PLACEMENT: [&str; 7] = [
@@ -16,7 +16,7 @@ const PLACEMENT: [&str; 7] = [
 ];
 
 /// Returns for each config its values of the keys that aren't equal in all of them. The values are
-/// TOML without directories, and a key that a config doesn't set has the value `unset`.
+/// the public ones, as TOML, and a key that a config doesn't set has the value `unset`.
 pub fn differing_settings(configs: &[&RunConfig]) -> Vec<BTreeMap<String, String>> {
     let keys_of = |config: &&RunConfig| -> BTreeMap<String, SetKey> {
         let keys = config.keys().into_iter();
@@ -32,18 +32,16 @@ pub fn differing_settings(configs: &[&RunConfig]) -> Vec<BTreeMap<String, String
         if values.len() == 1 {
             continue;
         }
-        let short: BTreeSet<_> = keys
-            .iter()
-            .map(|key| key.map(SetKey::value_without_paths))
-            .collect();
+        let public = |key: &SetKey| public_toml(&key.key, &key.value);
+        let shown: BTreeSet<_> = keys.iter().map(|key| key.map(public)).collect();
         for (own, key) in settings.iter_mut().zip(keys) {
             let value = match key {
                 None => "unset".to_owned(),
-                Some(key) if short.len() == values.len() => key.value_without_paths(),
-                // Files of the same name in different folders must not look like one setting.
+                Some(key) if shown.len() == values.len() => public(key),
+                // Values that differ only in what is omitted must not look like one setting.
                 Some(key) => {
                     let place = values.iter().position(|value| *value == Some(&key.value));
-                    format!("{} ({})", key.value_without_paths(), place.unwrap_or(0) + 1)
+                    format!("{} ({})", public(key), place.unwrap_or(0) + 1)
                 }
             };
             own.insert(api_name(name), value);
@@ -80,5 +78,19 @@ mod tests {
         let listed = |at: usize| format!("{:?}", found[at]).replace(['"', '\\'], "");
         assert_eq!(listed(0), "{data.source: x.jsonl (1), sft.lr: 0.5}");
         assert_eq!(listed(1), "{data.source: x.jsonl (2), sft.lr: unset}");
+    }
+
+    #[test]
+    fn texts_in_kwargs_are_told_apart_but_not_shown() {
+        let config = |key: &str| {
+            let text = format!(
+                "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = '/a/x.jsonl'\n\
+                 reward = [{{kind = 'python', path = '/r.py', function = 'f', kwargs = {{key = '{key}'}}}}]"
+            );
+            RunConfig::parse(&text, "t", Path::new("/"), &[], |_, _| ()).unwrap()
+        };
+        let found = differing_settings(&[&config("s3cret-a"), &config("s3cret-b")]);
+        assert_eq!(found[0]["reward.0.kwargs"], r#"{ key = "(omitted)" } (1)"#);
+        assert_eq!(found[1]["reward.0.kwargs"], r#"{ key = "(omitted)" } (2)"#);
     }
 }

@@ -75,7 +75,7 @@ pub fn is_public_value(key: &str, value: &str) -> bool {
     public_at(key, &value) == value
 }
 
-fn public_toml(key: &str, value: &str) -> String {
+pub(crate) fn public_toml(key: &str, value: &str) -> String {
     if value == "unset" {
         return value.to_owned();
     }
