@@ -2,6 +2,7 @@
 
 mod amx;
 mod builds;
+mod dashboard;
 mod joining;
 mod learner_ranks;
 mod membership;

@@ -2,13 +2,8 @@ import js from '@eslint/js';
 import globals from 'globals';
 
 export default [
-  // Files that are older than this check. Take one out when you rewrite it; don't add any.
-  {
-    ignores: [
-      'crates/dashboard/web/{completions,config,data,page,problems}.js',
-      'crates/dashboard/web/uplot/*.js',
-    ],
-  },
+  // This is a library, as its authors have released it.
+  { ignores: ['crates/dashboard/web/uplot/*.js'] },
   js.configs.recommended,
   { languageOptions: { globals: { ...globals.browser, ...globals.node } } },
   {

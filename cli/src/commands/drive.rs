@@ -221,6 +221,9 @@ async fn show(
             _ => {}
         }
     }
+    if let Some(dashboard) = dashboard {
+        dashboard.wait_for_viewers().await;
+    }
 }
 
 fn note(to_caller: &EventSender, text: &str) {

@@ -4,7 +4,7 @@
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use tina_base::shell;
@@ -57,6 +57,7 @@ pub(crate) struct RunDashboard {
     /// Whether the dashboard listens only on loopback.
     local: bool,
     status: watch::Sender<Arc<RunStatus>>,
+    served: OnceLock<Runs>,
 }
 
 impl RunDashboard {
@@ -84,6 +85,7 @@ impl RunDashboard {
             token_file: cluster.token_file.clone(),
             local: address.ip().is_loopback(),
             status: watch::Sender::default(),
+            served: OnceLock::new(),
         }))
     }
 
@@ -95,6 +97,7 @@ impl RunDashboard {
         let all = if self.local { run_dir.parent() } else { None };
         let serve = async || -> Result<String, Failure> {
             let runs = Runs::open(all.unwrap_or(run_dir))?.with_status(self.status.subscribe());
+            let runs = self.served.get_or_init(|| runs).clone();
             Ok(serve(runs, &self.options, self.token.as_deref()).await?.0)
         };
         let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
@@ -114,5 +117,12 @@ impl RunDashboard {
 
     pub(crate) fn publish_status(&self, status: Arc<RunStatus>) {
         self.status.send_replace(status);
+    }
+
+    /// Call this when the run has ended, and before the process exits.
+    pub(crate) async fn wait_for_viewers(&self) {
+        if let Some(runs) = self.served.get() {
+            runs.wait_for_viewers().await;
+        }
     }
 }

@@ -94,8 +94,8 @@ impl RunDisplay {
         let signals = threads::spawn(shutdown::count_requests(self.parent, stop));
         let shown = threads::spawn(self.show(receiver, stops.clone()));
         let outcome = work(events, stops).await;
-        signals.abort();
         let _ = shown.await;
+        signals.abort();
         outcome
     }
 
@@ -117,7 +117,7 @@ impl RunDisplay {
                 event = receiver.recv() => event,
             };
             match event {
-                None => return,
+                None => break,
                 Some(RunEvent::Bound { address, run_dir }) => {
                     self.begin(address, &run_dir).await;
                 }
@@ -140,6 +140,18 @@ impl RunDisplay {
                 // Steps and evaluations are printed from the status update that accompanies them.
                 Some(RunEvent::Step(_) | RunEvent::Eval(_)) => {}
             }
+        }
+        self.close_dashboard(stops).await;
+    }
+
+    /// Lets open dashboards see the end of the run, unless the user presses Ctrl-C twice.
+    async fn close_dashboard(&self, mut stops: watch::Receiver<StopRequests>) {
+        let Some(dashboard) = &self.dashboard else {
+            return;
+        };
+        tokio::select! {
+            () = dashboard.wait_for_viewers() => {}
+            Ok(_) = stops.wait_for(|stops| stops.count() > 1) => {}
         }
     }
 

@@ -6,6 +6,7 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use itertools::Itertools as _;
@@ -42,7 +43,7 @@ use tina_run::{
     journal::{JournalReader, PromptRow},
     messages, public,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{
     DashboardError, completions, episode::task_text, examples, metrics, notes, timeline,
@@ -51,6 +52,10 @@ use crate::{
 
 /// How many bytes of a log are shown, counted from its end.
 const LOG_TAIL_BYTES: u64 = 200_000;
+
+/// An open dashboard asks for its run within this time, even from a background tab, whose timers
+/// are late (`POLL_INTERVAL_MS` in `web/page.js`).
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Where a path has `eval` for the held-out examples, this and a name stand for one of `eval.suites`.
 pub(crate) const SUITE_PREFIX: &str = "suite:";
@@ -77,6 +82,8 @@ pub struct Runs {
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
     /// The tokenizer that was loaded last, and the id of its run.
     tokenizer: Arc<Mutex<Option<(String, Tokenizer)>>>,
+    /// When a client last asked for a run.
+    polled_at: watch::Sender<Option<Instant>>,
     audience: Audience,
 }
 
@@ -135,6 +142,7 @@ impl Runs {
             adapter: AdapterName::DEFAULT,
             now: None,
             tokenizer: Arc::default(),
+            polled_at: watch::Sender::default(),
             audience: Audience::Operator,
         };
         if runs.folders()?.is_empty() {
@@ -167,6 +175,15 @@ impl Runs {
         Self { adapter, ..self }
     }
 
+    /// Gives open dashboards the time to read how a run has ended, before its server exits. They
+    /// couldn't tell success from a crash otherwise. Returns at once if none is open.
+    pub async fn wait_for_viewers(&self) {
+        let polled_at = *self.polled_at.borrow();
+        if polled_at.is_some_and(|time| time.elapsed() < 2 * MAX_POLL_INTERVAL) {
+            tokio::time::sleep(MAX_POLL_INTERVAL).await;
+        }
+    }
+
     /// The folder of the run with this name.
     pub fn folder_of(&self, name: &str) -> Result<PathBuf, DashboardError> {
         let found = self.folders()?.into_iter().find(|(known, _)| known == name);
@@ -188,6 +205,7 @@ impl Runs {
         Ok(match *path {
             ["runs"] => serde_json::to_string(&self.list()?),
             ["run", run, after] => {
+                self.polled_at.send_replace(Some(Instant::now()));
                 let mut answer = self.run(run, number(after)?)?;
                 if let Some(api) = self.api {
                     answer["api"] = json!(api);
@@ -314,7 +332,7 @@ impl Runs {
     }
 
     /// Returns a run's data without completions. Only the steps after step number `after` are
-    /// included. Data that doesn't change, such as the config, is included only if `after` is 0.
+    /// included. The turning point needs all steps, so it is included only if `after` is 0.
     fn run(&self, name: &str, after: u64) -> Result<Value, DashboardError> {
         let run = self.find(name)?;
         let (reader, config) = (&run.reader, run.config.as_ref());
@@ -324,17 +342,17 @@ impl Runs {
         let evals = reader.evals()?;
         let counters = reader.counters()?;
         let notes = run.notes(end.as_ref(), done, &steps, &evals);
-        let turn = notes::transition(&steps, config);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
         let forks = reader.forks()?.into_iter().map(public::fork).collect_vec();
         let changes = tina_run::changes::read(reader, &run.folder)?;
         let changes = changes.into_iter().map(public::run_change).collect_vec();
+        let mut about = json!({"config": run.keys(), "logs": run.logs(), "forks": forks});
+        if after == 0 {
+            about["turn"] = notes::transition(&steps, config).into();
+        }
         if self.audience == Audience::Public {
             steps = steps.into_iter().map(public::step).collect();
         }
-        let about = (after == 0).then(
-            || json!({"config": run.keys(), "logs": run.logs(), "turn": turn, "forks": forks}),
-        );
         let (measure, best) = (Measure::for_run(&evals), best_step(&evals));
         steps.retain(|step| step.step > after);
         let run_id = reader.run_id()?;

@@ -64,18 +64,27 @@ const HEAD: &str = concat!(
     include_str!("../web/body.html"),
 );
 
-/// The dashboard's JavaScript files, concatenated. They all run in one scope, and `page.js` comes
-/// first.
+/// The dashboard's JavaScript files, concatenated. They all run in one scope, and `page.js` starts
+/// the dashboard, so it comes last.
 const SCRIPTS: &str = concat!(
     "<script>\n",
     include_str!("../web/uplot/uPlot.iife.min.js"),
     "</script>\n<script>\n'use strict';\n",
+    include_str!("../web/elements.js"),
+    include_str!("../web/address.js"),
     include_str!("../web/data.js"),
+    include_str!("../web/state.js"),
     include_str!("../web/fields.js"),
     include_str!("../web/metrics.js"),
     include_str!("../web/charts.js"),
     include_str!("../web/chart_grid.js"),
     include_str!("../web/forks.js"),
+    include_str!("../web/workers.js"),
+    include_str!("../web/header.js"),
+    include_str!("../web/curves.js"),
+    include_str!("../web/step_picker.js"),
+    include_str!("../web/tokens.js"),
+    include_str!("../web/cards.js"),
     include_str!("../web/completions.js"),
     include_str!("../web/episodes.js"),
     include_str!("../web/problems.js"),
@@ -83,6 +92,7 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/timeline.js"),
     include_str!("../web/compare.js"),
     include_str!("../web/config.js"),
+    include_str!("../web/logs.js"),
     include_str!("../web/feedback.js"),
     include_str!("../web/ask.js"),
     include_str!("../web/page.js"),

@@ -35,6 +35,7 @@ impl LaneId {
     fn name(&self) -> String {
         match self {
             Self::Transfer => "adapter transfer".to_owned(),
+            Self::Worker(id) if id.starts_with("worker") => id.clone(),
             Self::Worker(id) => format!("worker {id}"),
             Self::Scoring => "scoring".to_owned(),
             Self::Learner => "learner".to_owned(),

@@ -62,10 +62,11 @@ async fn a_run_is_reported_with_its_metrics() {
         (&model["value"], &model["changed"]),
         (&"\"model.gguf\"".into(), &true.into())
     );
-    // A request for the steps after step 98 omits the data that the client already has.
+    // A request for the steps after step 98 omits the others. The config may have changed since.
     let later = get_json(&runs, &format!("run/{name}/98"));
     assert_eq!(later["steps"].as_array().unwrap().len(), 2);
-    assert!(later["about"].is_null());
+    assert_eq!(later["about"]["config"], response["about"]["config"]);
+    assert_eq!(later["about"].get("turn"), None);
 
     let problems = get_json(&runs, &format!("problems/{name}"));
     assert_eq!(problems["steps"], serde_json::json!([0, 50, 100]));

@@ -27,8 +27,29 @@ pub(crate) async fn served(folder: &Path) -> String {
         .0
 }
 
+/// Opens a URL in a window of a desktop's size, and waits for an element.
+pub(crate) fn browser_at(url: &str, selector: &str) -> Browser {
+    let mut browser = Browser::start();
+    browser.look(1280, 900, false);
+    browser.open(url);
+    browser.wait(&format!("document.querySelector('{selector}')"));
+    browser
+}
+
+pub(crate) fn open_tab(browser: &mut Browser, title: &str) {
+    browser.eval(&format!(
+        "[...document.querySelectorAll('nav a')].find((tab) => tab.text === '{title}').click()"
+    ));
+    browser.wait_for_text("nav [aria-current]", title);
+}
+
+pub(crate) fn text_of(browser: &mut Browser, selector: &str) -> String {
+    let text = browser.eval(&format!("document.querySelector('{selector}').innerText"));
+    text.as_str().unwrap().to_owned()
+}
+
 /// Returns a script that sets the dropdown whose label starts with `label` to `value`.
-fn choose(label: &str, value: &str) -> String {
+pub(crate) fn choose(label: &str, value: &str) -> String {
     format!(
         "{{ const labels = [...document.querySelectorAll('label')];
             const select = labels.find((one) => one.textContent.startsWith('{label}')).querySelector('select');
@@ -216,7 +237,7 @@ async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
     // `tina serve` would provide the model's API. This mock echoes the prompt.
     browser.eval(
         "{ const others = window.fetch;
-           const say = (content) => new Response(`data: ${JSON.stringify({ choices: [{ delta: { content } }] })}\\n\\n`);
+           const say = (content) => new Response(`data: ${JSON.stringify({ choices: [{ delta: { content }, finish_reason: 'stop' }] })}\\n\\n`);
            window.fetch = async (path, options) => {
              if (path === 'v1/models') return Response.json({ data: [{ id: 'best' }, { id: 'base' }] });
              if (path !== 'v1/chat/completions') return others(path, options);
@@ -422,7 +443,10 @@ async fn the_timeline_has_a_lane_for_each_worker() {
                 duration_seconds: 4.0 * step as f64,
                 spans: vec![
                     span(SpanKind::Sample, "<b>fast</b>", 0.0, 2.0),
-                    span(SpanKind::Duplicate, "slow", 1.0, 2.0),
+                    span(SpanKind::Duplicate, "worker-1", 1.0, 2.0),
+                    span(SpanKind::Load, "worker-1", 0.0, 1.0),
+                    span(SpanKind::Sync, "", 0.0, 0.5),
+                    span(SpanKind::Publish, "", 3.5, 4.0),
                     span(SpanKind::Train, "", 2.0, 4.0),
                 ],
             });
@@ -438,8 +462,10 @@ async fn the_timeline_has_a_lane_for_each_worker() {
     let names = "[...document.querySelectorAll('.lane')].map((lane) => lane.previousSibling.textContent).join()";
     assert_eq!(
         browser.eval(names),
-        "adapter transfer,worker <b>fast</b>,worker slow,scoring,learner"
+        "adapter transfer,worker <b>fast</b>,worker-1,scoring,learner"
     );
+    let colours = "new Set([...document.querySelectorAll('.swatch')].map((one) => getComputedStyle(one).background)).size";
+    assert_eq!(browser.eval(colours), 6);
     browser.eval("document.querySelector('button[aria-label=earlier]').click()");
     browser.wait(&format!("{training} === '50%'"));
     assert_eq!(browser.thrown, Vec::<String>::new());

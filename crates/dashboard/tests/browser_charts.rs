@@ -16,12 +16,10 @@ use crate::{
 };
 
 const TITLES: &str = "[...document.querySelectorAll('.chart')].map((box) => box.ariaLabel).join()";
-const FIRST_PLOT: &str = "document.querySelector('.chart')?.chart.plot";
+pub(crate) const FIRST_PLOT: &str = "document.querySelector('.chart')?.chart.plot";
 
 fn browser_at(url: &str) -> Browser {
-    let mut browser = Browser::start();
-    browser.look(1280, 900, false);
-    browser.open(url);
+    let mut browser = crate::browser::browser_at(url, ".chart");
     browser.wait(FIRST_PLOT);
     browser
 }
@@ -200,13 +198,16 @@ fn assert_fork_is_marked(browser: &mut Browser) {
     assert_step_5_is_marked(browser, words);
 }
 
-fn assert_step_5_is_marked(browser: &mut Browser, words: &str) {
-    // The marker's label is the only thing that is drawn above the plot's area.
-    let label = format!(
-        "{{ const plot = {FIRST_PLOT};
-            plot.ctx.getImageData(plot.valToPos(5, 'x', true) - 10, 0, 20, plot.bbox.top - 2).data.some(Boolean) }}"
-    );
-    assert_eq!(browser.eval(&label), true);
+/// A marker's label is the only thing that is drawn above the plot's area.
+pub(crate) fn is_marked(step: u64) -> String {
+    format!(
+        "((plot) => plot.ctx.getImageData(plot.valToPos({step}, 'x', true) - 10, 0, 20, plot.bbox.top - 2)
+            .data.some(Boolean))({FIRST_PLOT})"
+    )
+}
+
+pub(crate) fn assert_step_5_is_marked(browser: &mut Browser, words: &str) {
+    assert_eq!(browser.eval(&is_marked(5)), true);
     let text = browser.eval("document.body.innerText");
     assert!(text.as_str().unwrap().contains(words), "{text}");
 }

@@ -119,6 +119,18 @@ impl Browser {
         }
     }
 
+    /// Waits until the first element that matches a selector shows these words.
+    pub(crate) fn wait_for_text(&mut self, selector: &str, words: &str) {
+        let (selector, words) = (json!(selector), json!(words));
+        self.wait(&format!(
+            "document.querySelector({selector})?.innerText.includes({words})"
+        ));
+    }
+
+    pub(crate) fn assert_nothing_thrown(&self) {
+        assert_eq!(self.thrown, Vec::<String>::new());
+    }
+
     pub(crate) fn open(&mut self, url: &str) {
         self.call("Page.navigate", json!({"url": "about:blank"}));
         self.call("Page.navigate", json!({"url": url}));

@@ -284,7 +284,7 @@ impl FakeRun {
         self.write(JournalWrite::Completion(Arc::new(completion)));
     }
 
-    fn prompts(&self, round: RoundId, groups: u32) {
+    pub(crate) fn prompts(&self, round: RoundId, groups: u32) {
         let row = |group| PromptRow {
             group: round.group(group),
             example_id: format!("p{group}"),

@@ -9,8 +9,11 @@
 mod api;
 mod browser;
 mod browser_charts;
+mod browser_input;
+mod browser_state;
 mod chromium;
 mod fake_run;
+mod live_server;
 mod metrics;
 mod server;
 mod training_data;

@@ -1,32 +1,20 @@
-// The chat view: sends the same prompt to the base model and to a trained model. Needs the model API of `tina
-// serve` or `tina show`.
+// The view Chat: sends the same prompt to the base model and to a trained one. It needs the model API of `tina serve` or `tina show`.
+
+/** An answer may have this many tokens, or as many as in training if that is more. */
+const MIN_CHAT_TOKENS = 1024;
+const MAX_PLACEHOLDER_LENGTH = 300;
 
 /**
- * Streams a model's response into an element, and returns the response's id.
- * @param {ServedRun} run
- * @param {string} model
- * @param {string} content
- * @param {HTMLElement} into
+ * Yields the chunks of a streamed chat completion.
+ * @param {Response} response
  */
-async function answer(run, model, content, into) {
-  const messages = [{ role: 'user', content }];
-  // Sending `tool_choice` without `tools` makes the server offer the run's own tools, if it has any.
-  const request = { model, messages, tool_choice: 'auto', stream: true, temperature: 0, max_tokens: 1024 };
-  const { body } = await callApi(run, 'chat/completions', request);
-  const reader = /** @type {ReadableStream} */ (body).pipeThrough(new TextDecoderStream()).getReader();
-  let answerId = '';
-  for (let rest = '', part; !(part = await reader.read()).done; ) {
+async function* streamedChunks(response) {
+  const reader = /** @type {ReadableStream} */ (response.body).pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = '', part; !(part = await reader.read().catch(throwUnreachable)).done; ) {
     const events = (rest + part.value).split('\n\n');
     rest = events.pop() ?? '';
-    for (const event of events.filter((one) => one.startsWith('data: {'))) {
-      const { id, choices, error } = JSON.parse(event.slice(6));
-      if (error) throw new Error(error.message);
-      answerId = id;
-      into.textContent += choices[0]?.delta.content ?? '';
-      for (const call of choices[0]?.delta.tool_calls ?? []) into.textContent += `${shownCall(call.function)}\n`;
-    }
+    for (const event of events.filter((one) => one.startsWith('data: {'))) yield JSON.parse(event.slice('data: '.length));
   }
-  return answerId;
 }
 
 /**
@@ -38,78 +26,139 @@ function shownCall(call) {
   return `${call.name}(${fields.map(([name, value]) => `${name}=${JSON.stringify(value)}`).join(', ')})`;
 }
 
-/**
- * Returns placeholder text for the input box: an example that the run was evaluated on.
- * @param {ServedRun} run
- */
-async function exampleOf(run) {
-  const { problems } = await ask('problems', run.name);
-  const question = problems[0]?.question.slice(0, 300);
-  return question ? `Prompt both models, for example:\n${question}` : 'Prompt both models';
-}
+/** One model's answer to one prompt. */
+class AnswerCard {
+  /**
+   * @param {Run} run
+   * @param {string} model
+   */
+  constructor(run, model) {
+    this.run = run;
+    this.model = model;
+    this.step = el('span', { class: 'soft' });
+    this.reasoning = el('div', { class: 'soft reasoning' });
+    this.text = el('pre');
+    this.element = el('div', { class: 'sample not-judged', 'aria-busy': 'true' }, el('b', {}, model), this.step, this.reasoning, this.text);
+  }
 
-/**
- * Adds the run's currently available adapters to a dropdown.
- * @param {ServedRun} run
- * @param {HTMLSelectElement} select
- */
-async function offerAdapters(run, select) {
-  // The API lists the adapter `15` as `step-15`.
-  const offered = ['base', `step-${run.adapter}`, ...[...select.options].map((option) => option.value)];
-  for (const { id } of (await (await callApi(run, 'models')).json()).data) {
-    if (!offered.includes(id)) select.append(el('option', {}, id));
+  /**
+   * Shows the answer, or why there is none. Returns whether the model has answered.
+   * @param {string} prompt
+   */
+  async fill(prompt) {
+    try {
+      const { id, reason } = await this.stream(prompt);
+      if (reason === 'length') this.element.append(el('p', { class: 'cut-off' }, 'Cut off at the token limit.'));
+      if (this.model !== 'base') this.element.append(feedback(this.run, { id }));
+      return true;
+    } catch (error) {
+      this.element.classList.add('failed');
+      this.element.append(el('p', { class: 'error', role: 'alert' }, el('b', {}, 'Error: '), /** @type {Error} */ (error).message));
+      return false;
+    } finally {
+      this.element.removeAttribute('aria-busy');
+    }
+  }
+
+  /** @param {string} content */
+  async stream(content) {
+    const trainedTokens = Number(this.run.about.config.find((/** @type {any} */ key) => key.name === 'sampling.max_tokens')?.value);
+    const sampling = { temperature: 0, max_tokens: Math.max(MIN_CHAT_TOKENS, trainedTokens || 0) };
+    // Sending `tool_choice` without `tools` makes the server offer the run's own tools, if it has any.
+    const request = { model: this.model, messages: [{ role: 'user', content }], tool_choice: 'auto', stream: true, ...sampling };
+    const [response, { links }] = await Promise.all([callApi(this.run, 'chat/completions', request), ask('run', this.run.name, this.run.done)]);
+    // A name such as `best` stands for another step later on.
+    if (links[this.model]) this.step.textContent = ` ${links[this.model]}`;
+
+    let end = null;
+    for await (const { id, choices, error } of streamedChunks(response)) {
+      if (error) throw new Error(error.message);
+      const { delta = {}, finish_reason: reason } = choices[0] ?? {};
+      if (delta.reasoning_content) this.reasoning.append(delta.reasoning_content);
+      if (delta.content) this.text.append(delta.content);
+      for (const call of delta.tool_calls ?? []) this.text.append(`${shownCall(call.function)}\n`);
+      if (reason) end = { id, reason };
+    }
+    if (!end) throw new Error('The connection ended before the answer did.');
+    return end;
   }
 }
 
-/**
- * Adds to a response's title which adapter a name such as `best` stands for at the moment.
- * @param {ServedRun & { done: number }} run
- * @param {string} name
- * @param {HTMLElement} title
- */
-async function nameStep(run, name, title) {
-  const { links } = await ask('run', run.name, run.done);
-  if (links[name]) title.after(el('span', { class: 'soft' }, ` ${links[name]}`));
-}
+/** The prompts are independent of each other. Earlier ones stay above the input box, with their answers side by side. */
+class ChatView {
+  constructor() {
+    /** @type {any} */
+    this.run = null;
+    /** @type {string[]} */
+    this.listedAdapters = [];
+    this.hasExample = false;
 
-/**
- * Shows an input box for independent single-turn prompts. Earlier prompts appear above it, with the models'
- * responses side by side.
- * @param {HTMLElement} root
- * @param {ServedRun & { done: number }} run
- */
-async function asking(root, run) {
-  if (!run.api) {
-    const command = el('code', {}, `tina serve runs/${run.name}`);
-    return root.replaceChildren(el('p', { class: 'soft' }, 'To chat with the model here, run ', command, '.'));
+    this.hint = el('p', { class: 'soft' });
+    this.conversation = el('div');
+    this.question = el('textarea', { name: 'question', required: true, rows: 2, 'aria-label': 'question', placeholder: 'Prompt both models' });
+    // Listing the adapters makes `tina show` load the model, so that waits until the dropdown gets the focus.
+    this.adapters = el('select', { 'aria-label': 'adapter', onfocus: () => this.listAdapters(), onchange: () => remember({ adapter: this.adapters.value }) });
+    this.form = el('form', { class: 'controls' }, this.question, this.adapters, el('button', {}, 'Send'));
+    this.form.onsubmit = (/** @type {SubmitEvent} */ event) => {
+      event.preventDefault();
+      this.send();
+    };
+    submitOnEnter(this.question, this.form);
+    this.error = el('p', { class: 'error', role: 'alert' });
+    this.element = el('div', {}, this.conversation, this.hint, this.form, this.error);
   }
-  const trained = el('select', { 'aria-label': 'adapter' }, run.done > 0 && run.adapter !== 'base' && el('option', {}, run.adapter ?? 'best'));
-  // Listing the adapters makes `tina show` load the model, so the list is fetched only when the dropdown gets
-  // focus.
-  trained.onfocus = () => offerAdapters(run, trained).catch(trouble);
-  const placeholder = await exampleOf(run);
-  const rows = Math.min(placeholder.split('\n').length + 1, 12);
-  const question = el('textarea', { name: 'question', required: true, rows, 'aria-label': 'question', placeholder });
-  const asked = el('div', {});
-  const form = el('form', { class: 'controls' }, question, trained, el('button', {}, 'Send'));
-  submitOnEnter(question, form);
-  form.onsubmit = (/** @type {SubmitEvent} */ event) => {
-    event.preventDefault();
-    const content = question.value;
-    const answers = ['base', trained.value].filter(Boolean).map((name) => {
-      const text = el('pre');
-      const title = el('b', {}, name);
-      const card = el('div', { class: 'sample not-judged', 'aria-busy': 'true' }, title, text);
-      nameStep(run, name, title).catch(trouble);
-      answer(run, name, content, text)
-        .then((id) => name !== 'base' && card.append(feedback(run, { id })))
-        .catch((error) => (text.textContent += `\n${error.message}`))
-        .finally(() => card.removeAttribute('aria-busy'));
-      return card;
-    });
-    asked.append(el('div', { class: 'asked' }, folded(content)), el('div', { class: 'pair' }, answers));
-    question.value = '';
-    form.scrollIntoView({ block: 'nearest' });
-  };
-  root.replaceChildren(asked, form);
+
+  /** @param {Run[]} runs */
+  async update([run]) {
+    this.run = run;
+    this.form.hidden = !run.api;
+    this.hint.hidden = Boolean(run.api);
+    updateChildren(this.hint, 'To chat with the model, run ', el('code', {}, `tina serve ${folderArgument(run) ?? shellArgument(`runs/${run.name}`)}`), '.');
+    if (!run.api) return;
+
+    this.showAdapters();
+    if (!this.hasExample && run.evals.length) await this.showExample();
+  }
+
+  showAdapters() {
+    const { adapter, done } = this.run;
+    const served = done > 0 && adapter !== 'base' ? adapter : '';
+    const selected = place().adapter ?? served;
+    // The API lists the adapter `15` as `step-15`.
+    const others = this.listedAdapters.filter((name) => name !== 'base' && name !== `step-${served}`);
+    const names = [...new Set([served, ...others, selected])];
+    setOptions(this.adapters, names.map((name) => [name, name || 'only the base model']), selected);
+  }
+
+  async listAdapters() {
+    try {
+      const { data } = await (await callApi(this.run, 'models')).json();
+      this.listedAdapters = data.map((/** @type {{ id: string }} */ model) => model.id);
+      this.error.replaceChildren();
+      this.showAdapters();
+    } catch (error) {
+      this.error.textContent = `The adapters can't be listed: ${/** @type {Error} */ (error).message}`;
+    }
+  }
+
+  /** Shows an example that the run was evaluated on as the placeholder. */
+  async showExample() {
+    const { problems } = await ask('problems', this.run.name);
+    this.hasExample = true;
+    if (!problems.length) return;
+    this.question.placeholder = `Prompt both models, for example:\n${problems[0].question.slice(0, MAX_PLACEHOLDER_LENGTH)}`;
+    this.question.rows = Math.min(this.question.placeholder.split('\n').length + 1, 12);
+  }
+
+  async send() {
+    const prompt = this.question.value;
+    const answers = [...new Set(['base', this.adapters.value || 'base'])].map((model) => new AnswerCard(this.run, model));
+    this.conversation.append(el('div', { class: 'asked' }, folded(prompt)), el('div', { class: 'pair' }, answers.map((answer) => answer.element)));
+    this.question.value = '';
+    this.form.scrollIntoView({ block: 'nearest' });
+
+    const outcomes = await Promise.all(answers.map((answer) => answer.fill(prompt)));
+    // If the user has begun the next prompt, the failed one can still be copied from above.
+    if (outcomes.includes(false) && !this.question.value) this.question.value = prompt;
+  }
 }

@@ -37,10 +37,12 @@ class ChartGrid {
       'aria-label': 'search metrics',
       title: 'All words must match. | separates alternatives, as in: reward | kl',
       oninput: () => {
-        rememberSearch(this.search.value);
+        remember({ search: this.search.value });
         this.show(this.curves);
       },
     });
+    this.slider = el('input', { type: 'range', min: 0, max: 20, 'aria-label': 'smoothing' });
+    this.logarithmic = el('input', { type: 'checkbox' });
     this.element = el('div', {}, this.controls(), this.grid);
     this.element.grid = this;
 
@@ -49,8 +51,7 @@ class ChartGrid {
   }
 
   controls() {
-    const slider = el('input', { type: 'range', min: 0, max: 20, value: chartChoices.smoothing, 'aria-label': 'smoothing' });
-    const logarithmic = el('input', { type: 'checkbox', checked: chartChoices.isLogarithmic });
+    const { slider, logarithmic } = this;
     slider.oninput = logarithmic.onchange = () => {
       chartChoices.smoothing = Number(slider.value);
       chartChoices.isLogarithmic = logarithmic.checked;
@@ -69,8 +70,12 @@ class ChartGrid {
     const runs = curves.flatMap((curve) => curve.runs);
     const search = place().search;
     if (this.search.value !== search) this.search.value = search;
-    const progress = runs.map((run) => [run.name, run.run_id, run.state, run.done, run.evals.length, run.evals.at(-1)?.seconds]);
-    const dataKey = JSON.stringify([progress, search, chartChoices, this.zoomed]);
+    // The other grid may have changed the choices.
+    this.slider.value = chartChoices.smoothing;
+    this.logarithmic.checked = chartChoices.isLogarithmic;
+    const progress = runs.map((run) => [run.name, run.run_id, run.state, run.done, run.planned, run.evals.length, run.evals.at(-1)?.seconds]);
+    const markers = runs.map((run) => [markersOf(run), workerMarkers(run)]);
+    const dataKey = JSON.stringify([progress, markers, search, chartChoices, this.zoomed]);
     if (dataKey === this.dataKey) return;
     this.dataKey = dataKey;
 

@@ -125,6 +125,12 @@ function dottedPlaces(metric, values) {
  */
 const wideGaps = (...args) => args.at(-1).filter((/** @type {number[]} */ [from, to]) => to - from > MAX_BRIDGED_GAP * devicePixelRatio);
 
+/**
+ * Returns the least distance between the labels of steps. An increment is at most 2.5 times that, so even a narrow axis has two labels.
+ * @param {any[]} args uPlot passes the axis's width as the fifth argument.
+ */
+const stepLabelSpace = (...args) => Math.min(50, args[4] / 2.6);
+
 /** @param {number | null} value */
 function tickText(value) {
   if (value === null) return '';
@@ -202,7 +208,7 @@ class Chart {
       },
       cursor: { y: false, sync: { key: 'steps', scales: ['x', null], filters: { pub: isPointerMove } }, drag: { setScale: false } },
       axes: [
-        { ...axis, size: 24, incrs: STEP_INCREMENTS, label: 'step', labelSize: 14, labelFont: AXIS_FONT, labelGap: -4 },
+        { ...axis, size: 24, incrs: STEP_INCREMENTS, space: stepLabelSpace, label: 'step', labelSize: 14, labelFont: AXIS_FONT, labelGap: -4 },
         { ...axis, size: 52, values: (/** @type {any} */ _, /** @type {number[]} */ ticks) => ticks.map(tickText) },
       ],
       series: [{}, ...curves.flatMap((_, at) => this.series(colour(`run-${at}`)))],
@@ -210,7 +216,7 @@ class Chart {
       hooks: {
         setCursor: [() => this.showValues()],
         setSelect: [() => this.zoomToSelection()],
-        draw: [(/** @type {any} */ plot) => drawMarkers(plot, this.options.curves)],
+        draw: [(/** @type {any} */ plot) => drawMarkers(plot, this.options)],
       },
     };
     const Plot = /** @type {any} */ (uPlot);

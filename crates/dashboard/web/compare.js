@@ -1,7 +1,8 @@
 // The comparison of all runs in the folder: each setting's mean curve, with a band from its lowest to its highest seed.
 
 /**
- * @typedef {{ name: string, error: string | null, settings: Record<string, string> }} ListedRun
+ * @typedef {{ name: string, state: string, done: number, planned: number | null, accuracy: number | null, reward: number | null, age: number,
+ *   error: string | null, settings: Record<string, string> }} ListedRun
  * @typedef {{ key: string, name: string, settings: Record<string, string>, runs: any[], done: number, planned: number }} Setting
  * @typedef {{ title: string, cell: (setting: Setting) => any, score?: (setting: Setting) => number | null }} ResultColumn
  */
@@ -43,6 +44,7 @@ function groupBySetting(listed) {
   for (const { name, settings: withSeed } of listed) {
     const settings = Object.fromEntries(Object.entries(withSeed).filter(([key]) => key !== SEED_KEY));
     const run = known.get(name);
+    if (!run) continue;
     const newRates = changesOf(run).filter(({ changes }) => changes.some((change) => change.includes('.lr: ')));
     const key = JSON.stringify([settings, forksOf(run).map((fork) => [fork.step, fork.changes]), newRates]);
     const group = groups.get(key) ?? { key, name, settings, runs: [], done: 0, planned: 0 };
@@ -127,7 +129,7 @@ const RESULT_COLUMNS = [
   heldOutColumn('Best held-out', (run) => run.evals.find((/** @type {any} */ record) => record.step === run.best)),
   { title: 'Reward', cell: (setting) => figure(recentReward(setting)), score: recentReward },
   { title: 'Steps', cell: (setting) => progress(setting), score: (setting) => setting.done },
-  { title: 'State', cell: (setting) => [...new Set(setting.runs.map((run) => run.state))].join(', ') },
+  { title: 'State', cell: (setting) => [...new Set(setting.runs.map(stateOf))].join(', ') },
   { title: 'Time', cell: (setting) => duration(setting.runs.reduce((sum, run) => sum + run.seconds, 0)) },
 ];
 
@@ -158,8 +160,6 @@ function drawnSettings(settings) {
  */
 function nameCell(setting, at, redraw) {
   const toggle = () => {
-    // The box shows whether the curve is drawn, which the redrawing decides.
-    box.checked = at >= 0;
     tickedSettings.set(setting.key, at < 0);
     redraw();
   };
@@ -167,7 +167,7 @@ function nameCell(setting, at, redraw) {
   const dot = el('span', { class: 'dot', style: at >= 0 ? `--run: var(--run-${at})` : null });
 
   const names = setting.runs.map((run) => run.name);
-  const open = () => go({ view: 'curves', runs: names.slice(0, MOST), round: null });
+  const open = () => go({ view: 'curves', runs: names.slice(0, MAX_OVERLAID_RUNS) });
   const link = el('button', { class: 'link', onclick: open, title: names.join('\n') }, setting.name);
   const seeds = names.length > 1 && el('span', { class: 'soft' }, ` and ${names.length - 1} more`);
   const forks = forksOf(setting.runs[0]).map((fork) => el('div', { class: 'soft' }, `forked ${forkOrigin(fork)} (${forkChanges(fork)})`));
@@ -202,32 +202,31 @@ function settingsTable(settings, drawn, redraw) {
   return table(['Run', ...RESULT_COLUMNS.map(heading), ...differing], settings.map(row));
 }
 
-/**
- * Shows the table and the curves of the settings that `root` holds.
- * @param {any} root
- */
-function drawComparison(root) {
-  const settings = sortedByResult(root.settings);
-  const drawn = drawnSettings(settings);
-  const holder = root.querySelector('#settings');
-  const scrolled = holder.firstElementChild?.scrollLeft ?? 0;
-  updateChildren(holder, settingsTable(settings, drawn, () => drawComparison(root)));
-  holder.firstElementChild?.scrollTo(scrolled, 0);
-  shownChartGrid()?.show(drawn);
-}
-
-/** @param {any} root */
-async function showComparison(root) {
-  /** @type {ListedRun[]} */
-  const all = await ask('runs');
-  const listed = all.filter((run) => !run.error);
-  await Promise.all(listed.map((run) => refresh(run.name)));
-  // The user may have left this view in the meantime.
-  if (place().view !== 'compare') return;
-  if (!root.querySelector('#settings')) {
+class CompareView {
+  constructor() {
+    /** @type {Setting[]} */
+    this.settings = [];
     const help = `up to ${MAX_DRAWN_SETTINGS} rows are drawn; a line is the mean over seeds, and its band their range`;
-    root.replaceChildren(el('div', { id: 'settings' }), new ChartGrid({ isOverSeeds: true, open: () => {}, help }).element);
+    this.grid = new ChartGrid({ isOverSeeds: true, open: () => {}, help });
+    this.table = el('div', { id: 'settings' });
+    this.element = el('div', {}, this.table, this.grid.element);
   }
-  root.settings = groupBySetting(listed);
-  drawComparison(root);
+
+  async update() {
+    // The list is sorted by age, and the order of the rows must not change with that.
+    const listed = listedRuns.filter((run) => !run.error).sort((one, other) => one.name.localeCompare(other.name));
+    try {
+      if (connection.state === 'connected') await Promise.all(listed.map((run) => refresh(run.name)));
+    } finally {
+      this.settings = groupBySetting(listed);
+      this.draw();
+    }
+  }
+
+  draw() {
+    const settings = sortedByResult(this.settings);
+    const drawn = drawnSettings(settings);
+    updateChildren(this.table, settingsTable(settings, drawn, () => this.draw()));
+    this.grid.show(drawn);
+  }
 }

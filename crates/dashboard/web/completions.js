@@ -1,9 +1,11 @@
-// A round's completions, prompt by prompt, side by side.
+// The view Completions: the groups of a step or an evaluation, with filters. `cards.js` draws each completion.
 
-/** What is shown of them, and how. */
-const look = { order: '', which: '', text: '', reward: ['', ''], tokens: ['', ''], colour: '' };
+/** @typedef {{ order: string, which: string, text: string, reward: string[], tokens: string[], colouring: string }} CompletionFilter */
 
-/** Each order has a name and a sort key. Completions without a key come last. */
+/**
+ * Each order has a title and a sort key. Completions without a key come last.
+ * @type {Record<string, [string, (sample: any) => number | null]>}
+ */
 const ORDERS = {
   '': ['as sampled', () => 0],
   best: ['highest reward first', (one) => (one.judged ? -one.reward : null)],
@@ -12,6 +14,8 @@ const ORDERS = {
   long: ['longest first', (one) => -one.tokens],
   short: ['shortest first', (one) => one.tokens],
 };
+
+/** @type {Record<string, [string, (sample: any) => boolean]>} */
 const KINDS = {
   '': ['all', () => true],
   right: ['correct', (one) => one.correct],
@@ -19,207 +23,253 @@ const KINDS = {
   cut: ['truncated', (one) => one.truncated],
   unjudged: ['unscored', (one) => !one.judged],
 };
-const COLOURS = {
-  '': ['none'],
-  logprob: ['log-prob'],
-  version: ['policy version'],
-  apart: ['learner/sampler mismatch'],
-};
 
-function passes(one) {
-  const texts = one.episode ? episodeTexts(one.episode) : [one.text];
-  const within = (value, [from, to]) => (from === '' || value >= +from) && (to === '' || value <= +to);
+/**
+ * @param {any} sample
+ * @param {CompletionFilter} filter
+ */
+function passes(sample, filter) {
+  const texts = sample.episode ? episodeTexts(sample.episode) : [sample.text];
+  const within = (/** @type {number} */ value, /** @type {string[]} */ [from, to]) => (from === '' || value >= +from) && (to === '' || value <= +to);
   return (
-    KINDS[look.which][1](one) &&
-    within(one.judged ? one.reward : NaN, look.reward) &&
-    within(one.tokens, look.tokens) &&
-    texts.some((text) => text.toLowerCase().includes(look.text.toLowerCase()))
+    KINDS[filter.which][1](sample) &&
+    within(sample.judged ? sample.reward : NaN, filter.reward) &&
+    within(sample.tokens, filter.tokens) &&
+    texts.some((text) => text.toLowerCase().includes(filter.text.toLowerCase()))
   );
 }
 
-const choice = (label, options, value, change) => {
-  const named = Object.entries(options).map(([key, [name]]) => el('option', { value: key }, name));
-  const select = el('select', { onchange: () => change(select.value) }, named);
-  select.value = value;
-  return el('label', {}, label, ' ', select);
-};
-
-function controls(redraw) {
-  const set = (key) => (value) => redraw((look[key] = value));
-  const range = (key) => {
-    const input = (at, label) =>
-      el('input', {
-        type: 'number', step: 'any', value: look[key][at], placeholder: label, 'aria-label': `${key} ${label}`,
-        oninput: (event) => redraw((look[key][at] = event.target.value)),
-      });
-    return el('span', {}, `${key} `, input(0, 'from'), ' ', input(1, 'to'));
-  };
-  return [
-    choice('Show', KINDS, look.which, set('which')),
-    choice('Sort', ORDERS, look.order, set('order')),
-    range('reward'),
-    range('tokens'),
-    el('input', {
-      type: 'search', placeholder: 'search completions', 'aria-label': 'search completions', value: look.text,
-      oninput: (event) => set('text')(event.target.value),
-    }),
-    choice('Colour tokens by', COLOURS, look.colour, set('colour')),
-  ];
+/**
+ * Returns the groups that have a matching completion. Each is placed by its first one, so the list begins with the step's extreme.
+ * @param {any[]} groups
+ * @param {CompletionFilter} filter
+ */
+function matchingGroups(groups, filter) {
+  const key = (/** @type {any} */ sample) => ORDERS[filter.order][1](sample) ?? Number.MAX_VALUE;
+  const byKey = (/** @type {any} */ one, /** @type {any} */ other) => key(one) - key(other);
+  return groups
+    .map((group) => ({ group, samples: group.samples.filter((/** @type {any} */ sample) => passes(sample, filter)).sort(byKey) }))
+    .filter(({ samples }) => samples.length)
+    .sort((one, other) => byKey(one.samples[0], other.samples[0]));
 }
 
-/** Shows the completions of a round of `run`. `purpose`: train or eval. */
-async function completions(root, run, purpose, step) {
-  const groups = await ask('batch', run.name, purpose, step);
-  // A suite may have another verifier than the run.
-  const suite = run.evals.find((record) => record.step === +step)?.suites.find(({ name }) => suitePurpose(name) === purpose);
-  if (suite) run = { ...run, measure: suite.graded ? 'reward' : 'accuracy', has_accuracy: suite.pass_at_k.length > 0 };
-  const list = el('div');
-  const draw = () => {
-    const value = ORDERS[look.order][1];
-    const key = (samples) => {
-      const values = samples.map(value).filter((one) => one !== null);
-      return values.length ? meanOf(values) : Number.MAX_VALUE;
-    };
-    const kept = groups
-      .map((group) => ({ group, shown: group.samples.filter(passes).sort((a, b) => key([a]) - key([b])) }))
-      .filter(({ shown }) => shown.length)
-      .sort((a, b) => key(a.shown) - key(b.shown));
-    const none = el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : 'No completions yet.');
-    list.replaceChildren(...(kept.length ? kept.map(({ group, shown }) => section(run, group, shown)) : [none]));
-    const paint = (group) => ask('tokens', run.name, purpose, step, group);
-    if (look.colour) paintSeen(list, paint);
-  };
-  draw();
-  const sift = el('details', { class: 'sift', open: innerWidth > 600 }, el('summary', {}, 'Filter, sort, colour'));
-  sift.append(el('div', { class: 'controls' }, controls(draw)));
-  root.replaceChildren(sift, list);
+/** @param {string} purpose */
+const purposeTitle = (purpose) => ({ train: 'Batch of step', eval: 'Evaluation after step' })[purpose] ?? `${purpose.slice(suitePurpose('').length)} after step`;
+
+/**
+ * Returns the run with the measure that applies to a round, because a suite may have another verifier.
+ * @param {Run} run
+ * @param {string} purpose
+ * @param {number} step
+ * @returns {Run}
+ */
+function withMeasureOfRound(run, purpose, step) {
+  const suite = run.evals.find((record) => record.step === step)?.suites.find((/** @type {any} */ { name }) => suitePurpose(name) === purpose);
+  return suite ? { ...run, measure: suite.graded ? 'reward' : 'accuracy', has_accuracy: suite.pass_at_k.length > 0 } : run;
 }
 
-function section(run, group, shown) {
-  const right = group.samples.filter((one) => one.correct).length;
-  const judged = group.samples.filter((one) => one.judged);
-  const mean = judged.reduce((sum, one) => sum + one.reward, 0) / judged.length;
-  const unscored = group.samples.length - judged.length;
-  const isTask = group.samples.some((one) => one.episode);
-  const results = [
-    judged.length && (isTask || run.measure === 'reward') && !run.is_pure_distillation && `mean reward ${figure(mean)}`,
-    group.samples.some((one) => isMeasured(one, run)) && !isTask && run.has_accuracy && `${right} of ${group.samples.length} correct`,
-    unscored && `${unscored} unscored`,
-    group.replaced && 'replaced by dynamic sampling, and not trained on',
-  ];
-  const prompt = el('pre', { class: 'prompt', hidden: true }, group.prompt);
-  const toggle = el('button', { class: 'link', onclick: () => (prompt.hidden = !prompt.hidden) }, isTask ? 'task' : 'prompt');
-  const box = el(
-    'section',
-    { class: isTask ? 'group of-task' : 'group' },
-    el(
-      'header',
-      {},
-      el('h3', {}, folded(group.question)),
-      !isTask && (group.reference !== '' || !run.is_pure_distillation) && el('span', {}, 'reference answer: ', el('b', {}, group.reference)),
-      el('span', { class: 'soft' }, results.filter(Boolean).join(', ')),
-      toggle,
-    ),
-    prompt,
-    el('div', { class: isTask ? 'samples episodes' : 'samples' }, cards(run, group, shown)),
-  );
-  box.group = group.number;
-  return box;
-}
+class CompletionsView {
+  constructor() {
+    /** @type {CompletionFilter} */
+    this.filter = { order: '', which: '', text: '', reward: ['', ''], tokens: ['', ''], colouring: '' };
+    /** @type {{ run: Run, round: string, groups: any[], isComplete: boolean } | null} */
+    this.shown = null;
+    /** @type {Map<number, GroupSection>} */
+    this.sections = new Map();
+    /** @type {Map<string, number[]>} */
+    this.steps = new Map();
+    this.done = 0;
 
-/** A card for each different completion of a group, with the number of those that are equal to it. */
-function cards(run, group, samples) {
-  const equal = new Map();
-  for (const one of samples) {
-    const key = one.episode ? one : JSON.stringify([one.text, one.reward, one.advantage, one.judged, one.reasons, one.metrics]);
-    equal.set(key, [...(equal.get(key) ?? []), one]);
+    this.picker = new StepPicker();
+    this.purposes = el('select', { 'aria-label': 'purpose', onchange: () => this.openNewest(this.purposes.value) });
+    this.legend = el('div', { class: 'token-legend' });
+    const sift = el('details', { class: 'sift', open: !isNarrow() }, el('summary', {}, 'Filter, sort, colour'), this.filterControls());
+    this.controls = el('div', {}, el('div', { class: 'controls' }, this.purposes, this.picker.element, this.picker.notice), sift, this.legend);
+    this.list = el('div', { class: 'groups' });
+    this.element = el('div', {}, this.controls, this.list);
+
+    // The next step must not replace what the user has begun to read.
+    for (const type of ['pointerdown', 'click', 'focusin']) this.list.addEventListener(type, () => this.picker.pin());
+    // Tokens are fetched only for the groups that come into sight.
+    this.viewport = new IntersectionObserver((entries) => entries.filter((entry) => entry.isIntersecting).forEach(({ target }) => this.colour(target)));
   }
-  return [...equal.values()].map(([one, ...others]) => {
-    const box = card(one, run);
-    if (others.length) box.firstChild.prepend(el('b', { class: 'count' }, `${others.length + 1} ×`));
-    if (!one.episode) box.append(foldedFeedback(run, { prompt: group.prompt, rated: one.text }) ?? '');
-    return box;
-  });
-}
 
-/** Pure distillation also trains on completions that no reward could score. */
-const isMeasured = (one, run) => one.judged && (!run.is_pure_distillation || Object.values(one.rewards).some((value) => value != null));
+  filterControls() {
+    const { filter } = this;
+    const set = (/** @type {any} */ object, /** @type {string | number} */ key) => (/** @type {string} */ value) => {
+      object[key] = value;
+      this.draw();
+    };
+    const input = (/** @type {object} */ attributes, /** @type {(value: string) => void} */ change) =>
+      el('input', { ...attributes, oninput: (/** @type {any} */ event) => change(event.target.value) });
+    const range = (/** @type {'reward' | 'tokens'} */ key) => {
+      const [from, to] = ['from', 'to'].map((end, at) => input({ type: 'number', step: 'any', placeholder: end, 'aria-label': `${key} ${end}` }, set(filter[key], at)));
+      return el('span', {}, `${key} `, from, ' ', to);
+    };
+    return el(
+      'div',
+      { class: 'controls' },
+      choice('Show', KINDS, '', set(filter, 'which')),
+      choice('Sort', ORDERS, '', set(filter, 'order')),
+      range('reward'),
+      range('tokens'),
+      input({ type: 'search', placeholder: 'search completions', 'aria-label': 'search completions' }, set(filter, 'text')),
+      choice('Colour tokens by', COLOURINGS, '', set(filter, 'colouring')),
+    );
+  }
 
-/** Says whether a completion is correct. A graded reward below the highest one isn't called incorrect. */
-function verdictOf(one, run) {
-  if (one.correct) return run.has_accuracy ? 'correct' : null;
-  if (run.is_pure_distillation && !isMeasured(one, run)) return null;
-  return one.why ?? (one.judged && run.measure !== 'reward' ? 'incorrect' : null);
-}
+  /** @param {string} purpose */
+  openNewest(purpose) {
+    go({ round: `${purpose} ${newestFinishedStep(this.steps.get(purpose) ?? [], this.done)}` });
+  }
 
-function card(one, run) {
-  const kind = isMeasured(one, run) ? (one.correct && run.has_accuracy ? 'is-right' : '') : 'not-judged';
-  const { episode } = one;
-  // The first of an episode is its reward itself, the others are metrics.
-  const parts = Object.entries(one.rewards).slice(episode ? 1 : 0);
-  const each = parts.map(([name, value]) => `${name} ${value == null ? 'unscored' : figure(value)}`).join(', ');
-  const verdict = episode ? episode.reason : verdictOf(one, run);
-  const metrics = Object.entries(one.metrics).map(([name, value]) => `${name} ${figure(value)}`);
-  // In pure distillation, the weighted sum and the advantage are always 0.
-  const total = run.is_pure_distillation
-    ? [el('b', {}, isMeasured(one, run) ? each : 'not measured')]
-    : [
-        el('b', {}, one.judged ? figure(one.reward) : 'unscored'),
-        parts.length > (episode ? 0 : 1) ? ` (${each})` : '',
-        one.advantage != null && el('span', { class: 'advantage' }, ` · advantage ${one.advantage > 0 ? '+' : ''}${figure(one.advantage)}`),
-      ];
-  const answers = episode?.conversations.flat().length;
-  const box = el(
-    'article',
-    { class: `sample ${kind}`, title: `sample ${one.index}, by ${one.worker}` },
-    el(
-      'p',
-      {},
-      ...total,
-      el('span', { class: 'soft' }, ` · ${one.tokens} tokens${episode ? ` in ${answers} turn${answers === 1 ? '' : 's'}` : ''}${one.truncated ? ', truncated' : ''}`),
-      one.unfinished_reasoning ? el('span', { class: 'soft' }, ', ends inside its reasoning') : '',
-    ),
-    el(
-      'p',
-      { class: episode ? null : one.correct ? 'right' : isMeasured(one, run) ? 'wrong' : 'soft' },
-      [one.answer != null && `extracted answer ${one.answer}`, verdict].filter(Boolean).join(': '),
-    ),
-    ...Object.entries(episode ? {} : one.reasons).map(([name, reason]) => el('p', { class: 'soft reason' }, `${name}: ${reason}`)),
-    metrics.length > 0 && el('p', { class: 'soft metrics' }, metrics.join(', ')),
-    episode ? conversationsOf(episode) : el('pre', { class: 'said' }, one.text),
-  );
-  box.sample = one.index;
-  return box;
-}
+  /** @param {Run[]} runs */
+  async update([run]) {
+    this.steps = stepsByPurpose(run);
+    this.done = run.done;
+    const purposes = [...this.steps.keys()];
+    this.controls.hidden = !purposes.length;
+    if (!purposes.length) return this.showText('This run has no completions to show.');
 
-/** Colours the tokens of groups as they come into sight. */
-function paintSeen(list, tokensOf) {
-  const seen = new IntersectionObserver((entries) => {
-    for (const { isIntersecting, target } of entries) {
-      if (!isIntersecting) continue;
-      seen.unobserve(target);
-      tokensOf(target.group).then((all) => paint(target, all), trouble);
+    const isScrolledIntoList = this.list.getBoundingClientRect().top < 0;
+    if (isScrolledIntoList) this.picker.pin();
+    const hasTrained = this.steps.get('train')?.some((step) => step <= run.done);
+    const usual = hasTrained || !this.steps.has('eval') ? purposes[0] : 'eval';
+    const purpose = purposes.find((one) => one === addressedRound()?.purpose) ?? usual;
+    const step = this.picker.update(purpose, this.steps.get(purpose) ?? [], run.done);
+    setOptions(this.purposes, purposes.map((one) => [one, purposeTitle(one)]), purpose);
+    await this.load(withMeasureOfRound(run, purpose, step), purpose, step);
+  }
+
+  /**
+   * @param {Run} run
+   * @param {string} purpose
+   * @param {number} step
+   */
+  async load(run, purpose, step) {
+    const round = `${purpose} ${step}`;
+    if (this.shown?.round !== round || !this.shown.isComplete) {
+      // Until the groups arrive, those of another step are still there, but can't be used.
+      this.list.inert = this.shown?.round !== round;
+      try {
+        const groups = await askGroups(run, purpose, step);
+        if (this.list.inert) this.sections.clear();
+        this.shown = { run, round, groups, isComplete: step <= run.done };
+      } catch (error) {
+        if (this.list.inert) this.showText('');
+        throw error;
+      } finally {
+        this.list.inert = false;
+      }
     }
-  });
-  list.querySelectorAll('.group').forEach((group) => seen.observe(group));
+    this.shown.run = run;
+    this.draw();
+  }
+
+  /** @param {string} text */
+  showText(text) {
+    this.shown = null;
+    this.list.replaceChildren(el('p', { class: 'soft' }, text));
+  }
+
+  draw() {
+    if (!this.shown) return;
+    const { run, groups } = this.shown;
+    const { colouring } = this.filter;
+    if (this.legend.colouring !== colouring) this.legend.replaceChildren(...tokenLegend(colouring));
+    this.legend.colouring = colouring;
+
+    this.viewport.disconnect();
+    keepingFocus(() => {
+      const elements = matchingGroups(groups, this.filter).map(({ group, samples }) => {
+        const section = getOrCreate(this.sections, group.number, () => new GroupSection(run, group));
+        section.update(run, group, { samples, colouring });
+        if (colouring && !section.isColoured) this.viewport.observe(section.element);
+        return section.element;
+      });
+      if (!elements.length) elements.push(el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : 'No completions yet.'));
+      const isSame = elements.length === this.list.children.length && elements.every((element, at) => element === this.list.children[at]);
+      if (!isSame) this.list.replaceChildren(...elements);
+    });
+  }
+
+  /** @param {Element} element */
+  colour(element) {
+    this.viewport.unobserve(element);
+    const section = [...this.sections.values()].find((one) => one.element === element);
+    if (this.shown) section?.colour(this.shown.run, this.filter.colouring);
+  }
 }
 
-function paint(group, all) {
-  for (const box of group.querySelectorAll('.sample')) {
-    const tokens = all.find((one) => one.index === box.sample);
-    if (!tokens) continue;
-    const versionOf = (at) => tokens.versions.findLast(([from]) => from <= at)?.[1];
-    const spans = tokens.texts.map((text, at) => {
-      const [chance, version, apart] = [Math.exp(tokens.logprobs[at]), versionOf(at), tokens.apart[at] ?? 0];
-      const back = {
-        logprob: `hsl(25 90% 50% / ${Math.min(0.75, -tokens.logprobs[at] / 5).toFixed(2)})`,
-        version: `hsl(${(version * 67) % 360} 70% 50% / 0.3)`,
-        apart: `hsl(${apart > 0 ? 140 : 0} 80% 45% / ${Math.min(0.75, 4 * Math.abs(apart)).toFixed(2)})`,
-      }[look.colour];
-      const learner = apart ? ` (learner: ${percent(Math.exp(tokens.logprobs[at] + apart))})` : '';
-      const title = `probability ${percent(chance)}${learner}, policy version ${version}`;
-      return el('span', { class: 'token', title, style: `background: ${back}` }, text);
-    });
-    for (const answer of box.querySelectorAll('.said')) answer.replaceChildren(...spans.splice(0, answer.tokens ?? spans.length));
+/** One prompt with its completions. */
+class GroupSection {
+  /**
+   * @param {Run} run
+   * @param {any} group
+   */
+  constructor(run, group) {
+    this.group = group;
+    this.isTask = group.samples.some((/** @type {any} */ sample) => sample.episode);
+    /** This describes the cards on the screen, so that they are only replaced if they change. */
+    this.cardsKey = '';
+    this.isColoured = false;
+
+    const prompt = el('pre', { class: 'prompt', hidden: true }, group.prompt);
+    const toggle = el('button', { class: 'link', onclick: () => (prompt.hidden = !prompt.hidden) }, this.isTask ? 'task' : 'prompt');
+    const hasReference = !this.isTask && (group.reference !== '' || !run.is_pure_distillation);
+    const reference = hasReference && el('span', {}, 'reference answer: ', el('b', {}, group.reference));
+    this.results = el('span', { class: 'soft' });
+    this.error = el('p', { class: 'error' });
+    this.cards = el('div', { class: this.isTask ? 'samples episodes' : 'samples' });
+    const header = el('header', {}, el('h3', {}, folded(group.question)), reference, this.results, toggle);
+    this.element = el('section', { class: this.isTask ? 'group of-task' : 'group' }, header, prompt, this.error, this.cards);
+  }
+
+  /**
+   * @param {Run} run
+   * @param {any} group
+   * @param {{ samples: any[], colouring: string }} shown
+   */
+  update(run, group, { samples, colouring }) {
+    updateChildren(this.results, this.resultsText(run, group));
+    // A completion never changes, but it gets its advantage when the step is trained.
+    const cardsKey = JSON.stringify([samples.map(({ index, tokens, reward, advantage }) => [index, tokens, reward, advantage]), colouring, run.api, run.has_accuracy]);
+    if (cardsKey === this.cardsKey) return;
+    this.cardsKey = cardsKey;
+    this.isColoured = false;
+    this.error.replaceChildren();
+    this.cards.replaceChildren(...cards(run, group, samples));
+  }
+
+  /**
+   * @param {Run} run
+   * @param {{ samples: any[], replaced: boolean }} group
+   */
+  resultsText(run, { samples, replaced }) {
+    const rewards = samples.filter((sample) => sample.judged).map((sample) => sample.reward);
+    const hasAccuracy = samples.some((sample) => isMeasured(sample, run)) && !this.isTask && run.has_accuracy;
+    const results = [
+      rewards.length && (this.isTask || run.measure === 'reward') && !run.is_pure_distillation && `mean reward ${figure(meanOf(rewards))}`,
+      hasAccuracy && `${samples.filter((sample) => sample.correct).length} of ${samples.length} correct`,
+      rewards.length < samples.length && `${samples.length - rewards.length} unscored`,
+      replaced && 'replaced by dynamic sampling, and not trained on',
+    ];
+    return results.filter(Boolean).join(', ');
+  }
+
+  /**
+   * @param {Run} run
+   * @param {string} colouring
+   */
+  async colour(run, colouring) {
+    const { cardsKey, group } = this;
+    this.isColoured = true;
+    try {
+      const tokens = await ask('tokens', run.name, group.purpose, group.step, group.number);
+      if (cardsKey === this.cardsKey) colourTokens(this.cards, tokens, colouring);
+    } catch (error) {
+      if (!(error instanceof RequestError)) throw error;
+      this.error.textContent = saved ? "This report doesn't include the tokens of this group." : `The tokens can't be coloured: ${error.message}`;
+    }
   }
 }

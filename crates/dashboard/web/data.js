@@ -1,81 +1,149 @@
-// What the page knows: answers of the server, or those that a saved page brings along.
+// What the dashboard knows: the server's responses, or those that a saved report has embedded.
 
-const saved = JSON.parse(document.getElementById('saved')?.textContent ?? 'null');
-/** Runs by name, each as the server tells it with all steps so far. */
+/**
+ * A run as `Runs::run` in `src/api.rs` writes it, with all its steps so far.
+ * @typedef {Record<string, any> & { name: string, run_id: string, state: string, done: number, steps: any[], evals: any[], about: any }} Run
+ */
+
+/** A large run may take long to read, so this only ends requests that the network has lost. */
+const REQUEST_TIMEOUT_MS = 120_000;
+
+/** @type {Record<string, any> | null} */
+const saved = JSON.parse(byId('saved')?.textContent ?? 'null');
+/** @type {Map<string, Run>} */
 const known = new Map();
+/** @type {ListedRun[]} */
+let listedRuns = [];
 let token = saved ? null : sessionStorage.getItem('token');
 
-/** The answer to a path of these parts. */
+class RequestError extends Error {
+  /**
+   * @param {string} message
+   * @param {number | null} status The HTTP status, or null if no response arrived.
+   */
+  constructor(message, status) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** @returns {never} */
+function throwUnreachable() {
+  throw new RequestError("The server can't be reached.", null);
+}
+
+/** @returns {Record<string, string>} */
+const authorization = () => (token ? { authorization: `Bearer ${token}` } : {});
+
+/**
+ * Returns the response for the path that has these parts.
+ * @param {(string | number)[]} parts
+ */
 async function ask(...parts) {
   if (saved) {
-    const answer = saved[parts.join('/')];
-    if (!answer) throw new Error('This saved report does not include these completions.');
-    return answer;
+    const response = saved[parts.join('/')];
+    if (!response) throw new RequestError("This report doesn't include these completions.", 404);
+    return response;
   }
-  const headers = token ? { authorization: `Bearer ${token}` } : {};
-  const answer = await fetch(`data/${parts.map(encodeURIComponent).join('/')}`, { headers });
-  if (answer.ok) return answer.json();
-  document.getElementById('token').hidden = answer.status !== 401;
-  throw new Error(await answer.text());
+
+  const options = { headers: authorization(), signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) };
+  const response = await fetch(`data/${parts.map(encodeURIComponent).join('/')}`, options).catch(throwUnreachable);
+  const text = await response.text().catch(throwUnreachable);
+  if (!response.ok) throw new RequestError(text, response.status);
+  return JSON.parse(text);
 }
 
-/** Takes in what is new of a run; true: a step or an evaluation is. */
+/**
+ * Brings a run in `known` up to date, or removes it if the folder has no such run.
+ * @param {string} name
+ * @returns {Promise<void>}
+ */
 async function refresh(name) {
   const old = known.get(name);
-  if (old && saved) return false;
-  const answer = await ask('run', name, old?.done ?? 0);
-  if (old && known.get(name) !== old) return false; // A concurrent call has added these steps.
-  if (old && (answer.run_id !== old.run_id || answer.done < old.done)) {
-    known.delete(name); // begun anew, or rolled back
-    return refresh(name);
+  if (old && saved) return;
+  let fresh;
+  try {
+    fresh = await ask('run', name, old?.done ?? 0);
+  } catch (error) {
+    if (!(error instanceof RequestError) || error.status !== 404) throw error;
+    known.delete(name);
+    return;
   }
-  // Lists that haven't changed stay the same objects, because their fields are cached.
-  const steps = old && !answer.steps.length ? old.steps : (old?.steps ?? []).concat(answer.steps);
-  const ending = ({ evals }) => JSON.stringify([evals.length, evals.at(-1)]);
-  const evals = old && ending(old) === ending(answer) ? old.evals : answer.evals;
-  known.set(name, { ...answer, steps, evals, about: answer.about ?? old.about });
-  return !old || answer.steps.length > 0 || evals !== old.evals || JSON.stringify(answer.changes) !== JSON.stringify(old.changes);
+  if (known.get(name) !== old) return; // A concurrent call has added these steps.
+
+  const isContinued = old && fresh.run_id === old.run_id && fresh.done >= old.done;
+  if (old && !isContinued) fresh = await ask('run', name, 0);
+  known.set(name, isContinued ? continuedRun(old, fresh) : { ...fresh, steps: withEarlyAccuracy(fresh.steps) });
 }
 
-/** Rounds of a run whose completions can be had: `[purpose, step]`, in order. */
-function rounds(run) {
-  if (saved) {
-    const kept = Object.keys(saved).map((path) => path.split('/')).filter(([what]) => what === 'batch');
-    return kept.map((parts) => [parts.slice(2, -1).join('/'), +parts.at(-1)]).sort((a, b) => a[1] - b[1]);
-  }
-  const steps = Array.from({ length: run.done + (run.state === 'running') }, (_, at) => ['train', at + 1]);
-  const train = steps.filter(([, step]) => run.steps[step - 1]?.rewards.length !== 0); // the others only learnt from right answers
-  const suites = run.evals.flatMap((record) => record.suites.map(({ name }) => [suitePurpose(name), record.step]));
-  return suites.concat(run.evals.map((record) => ['eval', record.step]), train);
+/**
+ * Lists that haven't changed stay the same objects, because what is computed from them is cached.
+ * @param {Run} old
+ * @param {Run} fresh
+ * @returns {Run}
+ */
+function continuedRun(old, fresh) {
+  const steps = fresh.steps.length ? withEarlyAccuracy(old.steps.concat(fresh.steps)) : old.steps;
+  const ending = (/** @type {Run} */ { evals }) => JSON.stringify([evals.length, evals.at(-1)]);
+  const evals = ending(old) === ending(fresh) ? old.evals : fresh.evals;
+  return { ...fresh, steps, evals, about: { ...old.about, ...fresh.about } };
 }
 
-/** In paths and addresses, this selects one suite of an evaluation, as `eval` selects the held-out examples. */
+/**
+ * A graded reward has no accuracy until its first correct completion shows that it can have one. From then on, the steps before
+ * are known to have had an accuracy of 0.
+ * @param {any[]} steps
+ */
+function withEarlyAccuracy(steps) {
+  let hasAccuracy = false;
+  const filled = steps.toReversed().map((step) => {
+    hasAccuracy = step.accuracy != null || (hasAccuracy && !step.precedes_change);
+    const hasNoneCorrect = step.reward_range && step.reward_range.lowest_correct == null && readField(step, ['reward_mean']) !== null;
+    if (!hasAccuracy || step.accuracy != null || !hasNoneCorrect) return step;
+
+    const zeros = { accuracy: 0, accuracy_untruncated: step.truncated_share < 1 ? 0 : null, groups_all_correct: 0, groups_all_wrong: 1 };
+    return { ...step, ...zeros, unmeasured: step.unmeasured.filter((/** @type {string} */ field) => !(field in zeros)) };
+  });
+  return filled.reverse();
+}
+
+/**
+ * Returns the steps whose completions can be shown, for each purpose that has any: `train`, `eval` and the suites.
+ * @param {Run} run
+ */
+function stepsByPurpose(run) {
+  // A step of SFT has no rewards, and no completions.
+  const sampled = run.steps.filter((record) => record.rewards.length).map((record) => record.step);
+  const hasOpenStep = run.state === 'running' && run.done !== run.planned;
+  /** @type {Map<string, number[]>} */
+  const all = new Map([['train', hasOpenStep ? [...sampled, run.done + 1] : sampled]]);
+  for (const { step, suites } of run.evals) {
+    const purposes = ['eval', ...suites.map((/** @type {any} */ suite) => suitePurpose(suite.name))];
+    for (const purpose of purposes) getOrCreate(all, purpose, () => /** @type {number[]} */ ([])).push(step);
+  }
+
+  for (const [purpose, steps] of all) {
+    const available = steps.filter((step) => !saved || saved[`batch/${run.name}/${purpose}/${step}`]);
+    if (available.length) all.set(purpose, available);
+    else all.delete(purpose);
+  }
+  return all;
+}
+
+/**
+ * Returns the groups of a step or an evaluation.
+ * @param {Run} run
+ * @param {string} purpose
+ * @param {number} step
+ * @returns {Promise<any[]>}
+ */
+async function askGroups(run, purpose, step) {
+  const groups = await ask('batch', run.name, purpose, step);
+  return groups.map((/** @type {object} */ group) => ({ ...group, purpose, step }));
+}
+
+/**
+ * In paths and addresses, this selects one suite of an evaluation, as `eval` selects the held-out examples.
+ * @param {string} name
+ */
 const suitePurpose = (name) => `suite:${name}`;
-
-/** An element; properties that are no functions or booleans are attributes. */
-function el(tag, properties = {}, ...children) {
-  const element = document.createElement(tag);
-  for (const [name, value] of Object.entries(properties)) {
-    if (typeof value === 'function' || typeof value === 'boolean' || name === 'value') element[name] = value;
-    else if (value != null) element.setAttribute(name, value);
-  }
-  element.append(...children.flat().filter((child) => child != null && child !== false));
-  return element;
-}
-
-/** A number with three digits that count; a dash for none. */
-function figure(value) {
-  if (value == null || !Number.isFinite(value)) return '–';
-  const size = Math.abs(value);
-  if (size !== 0 && size < 0.001) return value.toExponential(1);
-  if (size >= 100) return Math.round(value).toLocaleString('en');
-  return String(+value.toPrecision(3));
-}
-
-const percent = (share) => (share == null ? '–' : `${+(100 * share).toFixed(1)} %`);
-
-function duration(seconds) {
-  if (seconds < 100) return `${Math.round(seconds)} s`;
-  if (seconds < 6000) return `${Math.round(seconds / 60)} min`;
-  return seconds < 172800 ? `${+(seconds / 3600).toFixed(1)} h` : `${Math.round(seconds / 86400)} days`;
-}

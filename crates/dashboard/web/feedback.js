@@ -13,12 +13,12 @@
  * @param {object} [body]
  */
 async function callApi(run, route, body) {
-  const headers = { 'content-type': 'application/json', ...(token ? { authorization: `Bearer ${token}` } : {}) };
+  const headers = { 'content-type': 'application/json', ...authorization() };
   const url = `${run.api?.replace('{run}', encodeURIComponent(run.name))}/${route}`;
-  const reply = await fetch(url, body ? { method: 'POST', headers, body: JSON.stringify(body) } : { headers });
+  const reply = await fetch(url, body ? { method: 'POST', headers, body: JSON.stringify(body) } : { headers }).catch(throwUnreachable);
   if (reply.ok) return reply;
   const isJson = reply.headers.get('content-type')?.includes('json');
-  throw new Error(isJson ? (await reply.json()).error.message : await reply.text());
+  throw new RequestError(isJson ? (await reply.json()).error.message : await reply.text(), reply.status);
 }
 
 /**
@@ -70,13 +70,23 @@ function feedback(run, answer) {
 }
 
 /**
+ * The forms that the user has opened. A card that is drawn again gets its form back, with what was typed into it.
+ * @type {Map<string, HTMLElement>}
+ */
+const openedFeedback = new Map();
+
+/**
  * Like `feedback`, but the controls appear only when the user asks for them.
  * @param {ServedRun} run
  * @param {object} answer
+ * @param {string} identity It tells this card from all others.
  */
-function foldedFeedback(run, answer) {
+function foldedFeedback(run, answer, identity) {
+  const key = JSON.stringify([identity, answer]);
+  if (openedFeedback.has(key)) return openedFeedback.get(key);
   const form = feedback(run, answer);
-  return form && el('details', { class: 'give-feedback' }, el('summary', {}, 'Give feedback'), form);
+  const keep = (/** @type {any} */ event) => openedFeedback.set(key, event.target);
+  return form && el('details', { class: 'give-feedback', ontoggle: keep }, el('summary', {}, 'Give feedback'), form);
 }
 
 /**
@@ -153,17 +163,18 @@ function improvePanel(run) {
 
 /**
  * Shows how many corrections a run has, and what `tina improve` is doing or has done with them.
- * @param {ServedRun} run
+ * @param {ServedRun | undefined} run
  */
 function showImprove(run) {
   const root = /** @type {HTMLElement} */ (document.getElementById('improve'));
-  root.hidden = !run.api || !(run.corrections || run.improvement);
+  root.hidden = !run?.api || !(run.corrections || run.improvement);
+  if (!run?.api) return;
   if (root.dataset.run !== run.name) {
     root.dataset.run = run.name;
     root.replaceChildren(...improvePanel(run));
   }
   const part = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (root.querySelector(selector));
-  const count = `${run.corrections} correction${run.corrections === 1 ? '' : 's'}`;
+  const count = counted(run.corrections ?? 0, 'correction');
   if (part('b').textContent !== count && root.querySelector('details[open]')) listCorrections(part('details > div'), run);
   part('b').textContent = count;
   const state = run.improving ?? (run.improvement ? `${run.improvement} is in use` : '');

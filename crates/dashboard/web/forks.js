@@ -10,12 +10,13 @@ const forksOf = (run) => run.about.forks ?? [];
 
 /**
  * Returns where an update, a reload or a resume has changed a run, oldest first.
- * @param {{ changes?: { step: number, changes: string[] }[] }} run
+ * @param {Run} run
+ * @returns {{ step: number, changes: string[] }[]}
  */
 const changesOf = (run) => run.changes ?? [];
 
 /**
- * Returns the steps at which a run's curves are marked.
+ * Returns the steps after which a run had other settings.
  * @param {any} run
  */
 const markersOf = (run) => [...forksOf(run).map(({ step }) => ({ step, label: 'fork' })), ...changesOf(run).map(({ step }) => ({ step, label: 'change' }))];
@@ -29,14 +30,13 @@ const forkChanges = (fork) => (fork.changes.length ? fork.changes.join('; ') : '
 /**
  * Describes the forks of the chosen runs. If a parent is in the same folder, a link overlays its curves.
  * @param {any[]} runs
- * @param {string[]} listed The names of the folder's runs.
  */
-function forkLines(runs, listed) {
+function forkLines(runs) {
   const names = runs.map((run) => run.name);
   /** @param {Fork} fork */
   const parentLink = (fork) => {
-    if (!listed.includes(fork.parent) || names.includes(fork.parent)) return null;
-    return el('button', { class: 'link', onclick: () => overlayParent(fork).catch(trouble) }, `overlay ${fork.parent}`);
+    if (!listedRuns.some((run) => run.name === fork.parent) || names.includes(fork.parent)) return null;
+    return el('button', { class: 'link', onclick: () => overlayParent(fork).catch((error) => alert(error.message)) }, `overlay ${fork.parent}`);
   };
   return runs.flatMap((run, at) =>
     forksOf(run).map((fork) => {
@@ -72,19 +72,19 @@ function supersededLines(runs) {
 /** @param {Fork} fork */
 async function overlayParent(fork) {
   await refresh(fork.parent);
-  if (known.get(fork.parent).run_id !== fork.parent_id) {
+  if (known.get(fork.parent)?.run_id !== fork.parent_id) {
     alert(`The run that is now named ${fork.parent} is not this fork's parent, which was overwritten or renamed.`);
     return;
   }
-  go({ view: 'curves', runs: [...chosen.slice(0, MOST - 1), fork.parent] });
+  go({ view: 'curves', runs: [...place().runs.slice(0, MAX_OVERLAID_RUNS - 1), fork.parent] });
 }
 
 /**
- * Draws a dashed line at each fork and change, in the colour of its curve.
+ * Draws a dashed line at each fork and change, in the colour of its curve. A mean over seeds has no workers to mark.
  * @param {any} plot
- * @param {Curve[]} curves
+ * @param {ChartOptions} options
  */
-function drawMarkers(plot, curves) {
+function drawMarkers(plot, { curves, isOverSeeds }) {
   const { ctx, bbox } = plot;
   const labelled = new Set();
   ctx.save();
@@ -96,7 +96,8 @@ function drawMarkers(plot, curves) {
 
   curves.forEach((curve, at) => {
     ctx.strokeStyle = ctx.fillStyle = colour(`run-${at}`);
-    for (const { step, label } of markersOf(curve.runs[0])) {
+    const [run] = curve.runs;
+    for (const { step, label } of [...markersOf(run), ...(isOverSeeds ? [] : workerMarkers(run))]) {
       if (step < plot.scales.x.min || step > plot.scales.x.max) continue;
       const x = Math.round(plot.valToPos(step, 'x', true)) + 0.5;
       ctx.beginPath();

@@ -1,107 +1,145 @@
-// How each held-out problem went over the run, and its completions then and now.
+// The view Examples: how each held-out example was scored over the run, with its first and last completions.
 
-const beforeAndAfter = { order: '', text: '' };
+/**
+ * @typedef {{ name: string, question: string, reference: string, scores: (number | null)[], right: (number | null)[] }} ExampleResult
+ * @typedef {{ value: number, low: number, high: number }} PairedChange
+ * @typedef {{ steps: number[], problems: ExampleResult[], change: PairedChange | null, reward_change: PairedChange | null, range: number[] }} ExampleResults
+ */
 
-/** Shows the problems of `run`'s evaluations. */
-async function problems(root, run) {
-  // The request reads the completions of all evaluations, so a new step alone doesn't repeat it.
-  if (root.hasChildNodes() && root.evals === run.evals) return;
-  const { steps, problems, change, reward_change: rewardChange, range } = await ask('problems', run.name);
-  root.evals = run.evals;
-  if (!steps.length) {
-    root.replaceChildren(el('p', { class: 'soft' }, 'No evaluation has finished yet.'));
-    return;
-  }
-  const ends = ({ scores }) => [scores.find((score) => score != null), scores.findLast((score) => score != null)];
-  const gain = (problem) => ends(problem)[1] - ends(problem)[0] || 0;
-  const isGraded = run.measure === 'reward';
-  const scale = { range, format: isGraded ? figure : percent };
-  const orders = {
-    '': ['in evaluation order', () => 0],
-    gained: ['most improved first', (problem) => -gain(problem)],
-    lost: ['most regressed first', gain],
-    hard: ['hardest first', (problem) => meanOf(problem.scores.map((score) => score ?? range[0]))],
-  };
-  // The tasks of an environment have none.
-  const haveAnswers = problems.some((problem) => problem.reference);
-  const body = el('tbody');
-  const draw = () => {
-    const order = orders[beforeAndAfter.order][1];
-    const text = beforeAndAfter.text.toLowerCase();
-    const shown = problems.filter((problem) => problem.question.toLowerCase().includes(text));
-    shown.sort((a, b) => order(a) - order(b));
-    body.replaceChildren(...shown.map((problem) => row(run, steps, problem, ends(problem), { haveAnswers, scale })));
-  };
-  draw();
-  const signed = (value) => `${value > 0 ? '+' : ''}${isGraded ? figure(value) : (100 * value).toFixed(1)}`;
+/** @param {ExampleResult} example */
+const firstAndLastScore = ({ scores }) => [scores.find((score) => score != null), scores.findLast((score) => score != null)];
+
+/** @param {ExampleResult} example */
+function gain(example) {
+  const [first, last] = firstAndLastScore(example);
+  return (last ?? 0) - (first ?? 0);
+}
+
+/** @type {Record<string, [string, (example: ExampleResult, lowest: number) => number]>} */
+const EXAMPLE_ORDERS = {
+  '': ['in evaluation order', () => 0],
+  gained: ['most improved first', (example) => -gain(example)],
+  lost: ['most regressed first', gain],
+  hard: ['hardest first', (example, lowest) => meanOf(example.scores.map((score) => score ?? lowest))],
+};
+
+/**
+ * @param {Run} run
+ * @param {ExampleResults} results
+ */
+function changeText(run, { steps, problems, change, reward_change: rewardChange }) {
+  if (!steps.length) return 'No evaluation has finished yet.';
   const paired = rewardChange ?? change;
-  const told = paired
-    ? `From step ${steps[0]} to step ${steps.at(-1)}: ${signed(paired.value)} ${isGraded ? 'in mean reward' : 'points'} ` +
-      `(95 % interval ${signed(paired.low)} to ${signed(paired.high)}); ${problems.filter((one) => gain(one) > 0).length} examples improved, ` +
-      `${problems.filter((one) => gain(one) < 0).length} regressed.`
-    : '';
-  const after = steps.length > 6 ? `${steps[0]} to ${steps.at(-1)}` : steps.join(', ');
-  const head = ['Example', haveAnswers && 'Reference answer', `${isGraded ? 'Reward' : 'Correct'} after step ${after}`, 'First', 'Last'];
-  root.replaceChildren(
-    el('p', {}, told),
-    el(
-      'div',
-      { class: 'controls' },
-      choice('Show', orders, beforeAndAfter.order, (value) => draw((beforeAndAfter.order = value))),
-      el('input', {
-        type: 'search', placeholder: 'search examples', 'aria-label': 'search examples',
-        value: beforeAndAfter.text, oninput: (event) => draw((beforeAndAfter.text = event.target.value)),
-      }),
-    ),
-    el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, head.filter(Boolean).map((name) => el('th', {}, name)))), body)),
+  if (!paired) return '';
+
+  const isGraded = run.measure === 'reward';
+  const signed = (/** @type {number} */ value) => `${value > 0 ? '+' : ''}${isGraded ? figure(value) : (100 * value).toFixed(1)}`;
+  const improved = problems.filter((example) => gain(example) > 0).length;
+  const regressed = problems.filter((example) => gain(example) < 0).length;
+  return (
+    `From step ${steps[0]} to step ${steps.at(-1)}: ${signed(paired.value)} ${isGraded ? 'in mean reward' : 'points'} ` +
+    `(95 % interval ${signed(paired.low)} to ${signed(paired.high)}); ${counted(improved, 'example')} improved, ${regressed} regressed.`
   );
 }
 
-function row(run, steps, problem, ends, { haveAnswers, scale }) {
-  const line = el(
-    'tr',
-    {},
-    el('td', {}, el('button', { class: 'link question problem', 'aria-expanded': 'false', onclick: toggle }, problem.question)),
-    haveAnswers && el('td', {}, problem.reference),
-    el('td', {}, strip(steps, problem.scores, scale)),
-    ends.map((score) => el('td', { class: 'number' }, score == null ? 'unscored' : scale.format(score))),
-  );
-  let detail;
-  async function toggle(event) {
-    event.target.setAttribute('aria-expanded', String(!detail));
-    if (detail) {
-      detail.remove();
-      detail = null;
-      return;
-    }
+class ExamplesView {
+  constructor() {
+    /** @type {{ run: Run, results: ExampleResults } | null} */
+    this.loaded = null;
+    this.order = '';
+    /**
+     * The rows with the completions that the user has opened, by the examples' names.
+     * @type {Map<string, HTMLElement>}
+     */
+    this.opened = new Map();
+
+    const sort = (/** @type {string} */ order) => {
+      this.order = order;
+      this.draw();
+    };
+    this.summary = el('p');
+    this.search = el('input', { type: 'search', placeholder: 'search examples', 'aria-label': 'search examples', oninput: () => this.draw() });
+    this.head = el('tr');
+    this.body = el('tbody');
+    const rows = el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, this.head), this.body));
+    this.content = el('div', { hidden: true }, el('div', { class: 'controls' }, choice('Show', EXAMPLE_ORDERS, '', sort), this.search), rows);
+    this.element = el('div', {}, this.summary, this.content);
+  }
+
+  /** @param {Run[]} runs */
+  async update([run]) {
+    // The request reads the completions of all evaluations, so a new step alone doesn't repeat it.
+    if (this.loaded?.run.evals === run.evals) return;
+    this.loaded = { run, results: await ask('problems', run.name) };
+    this.draw();
+  }
+
+  draw() {
+    if (!this.loaded) return;
+    const { run, results } = this.loaded;
+    const { steps, problems, range } = results;
+    this.summary.textContent = changeText(run, results);
+    this.content.hidden = !steps.length;
+
+    // The tasks of an environment have no reference answers.
+    const hasReferences = problems.some((example) => example.reference);
+    const after = steps.length > 6 ? `${steps[0]} to ${steps.at(-1)}` : steps.join(', ');
+    const titles = ['Example', hasReferences && 'Reference answer', `${run.measure === 'reward' ? 'Reward' : 'Correct'} after step ${after}`, 'First', 'Last'];
+    updateChildren(this.head, titles.filter(Boolean).map((title) => el('th', {}, title)));
+
+    const key = (/** @type {ExampleResult} */ example) => EXAMPLE_ORDERS[this.order][1](example, range[0]);
+    const shown = problems.filter((example) => example.question.toLowerCase().includes(this.search.value.toLowerCase()));
+    shown.sort((one, other) => key(one) - key(other));
+    const format = run.measure === 'reward' ? figure : percent;
+    const rows = shown.flatMap((example) => {
+      const toggle = (/** @type {any} */ event) => this.toggle(example, event.target);
+      const button = el('button', { class: 'link question problem', 'aria-expanded': String(this.opened.has(example.name)), onclick: toggle }, example.question);
+      const cells = [button, hasReferences && example.reference, strip(steps, example.scores, { range, format })].filter((cell) => cell !== false);
+      const scores = firstAndLastScore(example).map((score) => el('td', { class: 'number' }, score == null ? 'unscored' : format(score)));
+      return [el('tr', {}, cells.map((cell) => el('td', {}, cell)), scores), this.opened.get(example.name) ?? []].flat();
+    });
+    keepingFocus(() => this.body.replaceChildren(...rows));
+  }
+
+  /**
+   * @param {ExampleResult} example
+   * @param {HTMLElement} button
+   */
+  async toggle(example, button) {
+    button.setAttribute('aria-expanded', String(!this.opened.has(example.name)));
+    this.opened.get(example.name)?.remove();
+    if (this.opened.delete(example.name) || !this.loaded) return;
+
     const pair = el('div', { class: 'pair' });
-    detail = el('tr', {}, el('td', { colspan: 5 }, pair));
-    line.after(detail);
-    const asked = steps.filter((_, at) => problem.right[at] != null);
-    for (const step of new Set([asked[0], asked.at(-1)])) {
-      try {
-        const groups = await ask('batch', run.name, 'eval', step);
-        const group = groups.find((group) => group.problem === problem.name);
-        pair.append(el('div', {}, el('h3', {}, `After step ${step}`), cards(run, group, group?.samples ?? [])));
-      } catch (error) {
-        trouble(error);
-      }
+    const row = el('tr', {}, el('td', { colspan: 5 }, pair));
+    this.opened.set(example.name, row);
+    button.closest('tr')?.after(row);
+
+    const { run, results } = this.loaded;
+    const evaluated = results.steps.filter((_, at) => example.right[at] != null);
+    for (const step of new Set([...evaluated.slice(0, 1), ...evaluated.slice(-1)])) {
+      const content = await groupCards(run, { purpose: 'eval', step }, (group) => group.problem === example.name);
+      pair.append(el('div', {}, el('h3', {}, `After step ${step}`), content));
     }
   }
-  return line;
 }
 
 /** The number of cells that fit into a strip. */
 const MAX_STRIP_CELLS = 40;
 
-/** Draws a cell for each evaluation, or for several consecutive ones. The higher their score, the greener it is. */
+/**
+ * Draws a cell for each evaluation, or for several consecutive ones. The higher their score, the greener it is.
+ * @param {number[]} steps
+ * @param {(number | null)[]} scores
+ * @param {{ range: number[], format: (score: number | null) => string, preposition?: string }} scale
+ */
 function strip(steps, scores, { range: [worst, best], format, preposition = 'after' }) {
   const count = Math.min(scores.length, MAX_STRIP_CELLS);
-  const cell = (_, at) => {
+  const cell = (/** @type {unknown} */ _, /** @type {number} */ at) => {
     const [from, to] = [at, at + 1].map((edge) => Math.floor((edge * scores.length) / count));
     const scored = scores.slice(from, to).filter((score) => score != null);
     const score = scored.length ? meanOf(scored) : null;
-    const share = (score - worst) / (best - worst) || 0;
+    const share = ((score ?? worst) - worst) / (best - worst) || 0;
     const back = score == null ? 'none' : `color-mix(in srgb, var(--right) ${100 * share}%, var(--line))`;
     const when = to - from > 1 ? `steps ${steps[from]} to ${steps[to - 1]}` : `step ${steps[from]}`;
     return el('i', { style: `background: ${back}`, title: `${preposition} ${when}: ${format(score)}` });

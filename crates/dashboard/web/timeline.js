@@ -5,7 +5,6 @@
  * @typedef {{ seconds: number, lanes: { name: string, spans: TimelineSpan[] }[] }} StepLanes
  * @typedef {{ worker_id: string, busy_seconds: number, idle_seconds: number, tokens: number }} WorkerActivity
  * @typedef {{ step: number, phases: Record<string, number> | null, activity: WorkerActivity[] }} TimedStep
- * @typedef {{ name: string, done: number, bottleneck: string | null, phases: Record<string, number>, steps: TimedStep[] }} TimedRun
  */
 
 /** @type {Record<string, string>} */
@@ -80,42 +79,40 @@ function activityTable(activity) {
 
 /**
  * Returns the steps that can be shown. A saved report has only some of them.
- * @param {TimedRun} run
+ * @param {Run} run
+ * @returns {TimedStep[]}
  */
 function timedSteps(run) {
   return run.steps.filter((record) => record.phases && (!saved || saved[`timeline/${run.name}/${record.step}`]));
 }
 
-/**
- * Shows the timeline of the step in the address, or else of the newest step.
- * @param {HTMLElement} root
- * @param {TimedRun} run
- */
-async function showTimeline(root, run) {
-  const steps = timedSteps(run);
-  const wanted = Number(place().round?.split(' ')[1] ?? run.done);
-  const at = Math.max(0, steps.findLastIndex((record) => record.step <= wanted));
-  const record = steps[at];
-  /** @type {StepLanes | null} */
-  const timeline = record ? await ask('timeline', run.name, record.step) : null;
-  if (!timeline) {
-    root.replaceChildren(el('p', { class: 'soft' }, 'No step of this run has a timeline yet.'));
-    return;
+class TimelineView {
+  constructor() {
+    /** @type {{ step: number, timeline: StepLanes | null } | null} */
+    this.loaded = null;
+    this.picker = new StepPicker();
+    this.controls = el('div', { class: 'controls' }, 'Step', this.picker.element, this.picker.notice);
+    this.content = el('div');
+    this.element = el('div', {}, this.controls, this.content);
   }
-  /** @param {number | string} step */
-  const open = (step) => go({ round: `train ${step}` });
-  /**
-   * @param {number} offset
-   * @param {string} label
-   */
-  const neighbour = (offset, label) =>
-    el('button', { disabled: !steps[at + offset], onclick: () => open(steps[at + offset].step), 'aria-label': label }, offset < 0 ? '◀' : '▶');
-  const number = el('input', { type: 'number', min: 1, max: run.done, value: record.step, 'aria-label': 'step', onchange: () => open(number.value) });
-  const newest = el('button', { disabled: !place().round, onclick: () => go({ round: null }) }, 'newest');
-  root.replaceChildren(
-    el('div', { class: 'controls' }, 'Step', el('span', {}, neighbour(-1, 'earlier'), ' ', number, ' ', neighbour(1, 'later'), ' ', newest)),
-    el('p', {}, run.bottleneck),
-    ...timelineLanes(timeline),
-    el('div', { class: 'pair' }, phaseTable(record.phases ?? {}, run.phases), activityTable(record.activity)),
-  );
+
+  /** @param {Run[]} runs */
+  async update([run]) {
+    const records = timedSteps(run);
+    this.controls.hidden = !records.length;
+    if (!records.length) return updateChildren(this.content, el('p', { class: 'soft' }, 'No step of this run has a timeline yet.'));
+
+    const step = this.picker.update('train', records.map((record) => record.step), run.done);
+    try {
+      if (this.loaded?.step !== step) this.loaded = { step, timeline: await ask('timeline', run.name, step) };
+    } catch (error) {
+      this.content.replaceChildren();
+      throw error;
+    }
+
+    const { timeline } = this.loaded;
+    const [{ phases, activity }] = records.filter((record) => record.step === step);
+    const tables = el('div', { class: 'pair' }, phaseTable(phases ?? {}, run.phases), activityTable(activity));
+    updateChildren(this.content, el('p', {}, run.bottleneck), timeline && timelineLanes(timeline), tables);
+  }
 }

@@ -21,9 +21,11 @@ const SEARCH_DELAY_MS = 250;
 
 /** New steps don't redraw this view, because that would close the completions that the user is reading. */
 class TrainingPromptsView {
-  /** @param {any} run */
-  constructor(run) {
-    this.run = run;
+  constructor() {
+    /** @type {any} */
+    this.run = null;
+    /** The number of steps that the run had when the lists were loaded. */
+    this.loadedAfter = -1;
     this.trend = '';
     this.page = 0;
     this.requests = 0;
@@ -41,21 +43,34 @@ class TrainingPromptsView {
         this.searchTimer = window.setTimeout(() => this.load(0), SEARCH_DELAY_MS);
       },
     });
-    const reload = run.state === 'running' && el('button', { onclick: () => this.load(this.page) }, 'Add the newest steps');
-    const controls = !saved && el('div', { class: 'controls' }, this.search, reload);
+    this.reload = el('button', { hidden: true, onclick: () => this.load(this.page) }, 'Add the newest steps');
+    const controls = !saved && el('div', { class: 'controls' }, this.search, this.reload);
     this.element = el('div', {}, this.summary, this.tabs, controls, this.list);
+  }
+
+  /** @param {Run[]} runs */
+  async update([run]) {
+    this.run = run;
+    const isEmpty = !this.tabs.hasChildNodes();
+    if (this.loadedAfter < 0 || (isEmpty && run.done !== this.loadedAfter)) await this.load(0);
+    this.reload.hidden = run.done === this.loadedAfter || this.loadedAfter < 0;
   }
 
   /** @param {number} page */
   async load(page) {
     const request = ++this.requests;
+    const { done } = this.run;
     try {
       const answer = await ask('prompts', this.run.name, page, `q=${this.search.value}`);
       if (request !== this.requests) return;
       this.page = page;
+      this.loadedAfter = done;
+      this.reload.hidden = true;
       this.draw(answer);
     } catch (error) {
-      this.list.replaceChildren(el('p', { class: 'wrong' }, String(error)));
+      if (!(error instanceof RequestError)) throw error;
+      this.loadedAfter = -1;
+      this.list.replaceChildren(el('p', { class: 'error' }, error.message));
     }
   }
 
@@ -146,22 +161,5 @@ function trainingPromptRow(run, { name, question, reference, groups }) {
  */
 async function sampledGroupColumn(run, { step, number }) {
   const heading = el('h3', {}, el('a', { href: address({ view: 'completions', round: `train ${step}` }) }, `Step ${step}`));
-  try {
-    const groups = await ask('batch', run.name, 'train', step);
-    const group = groups.find((/** @type {any} */ one) => one.number === number);
-    return el('div', {}, heading, cards(run, group, group?.samples ?? []));
-  } catch (error) {
-    return el('div', {}, heading, el('p', { class: 'soft' }, /** @type {Error} */ (error).message));
-  }
-}
-
-/**
- * @param {HTMLElement} root
- * @param {any} run
- */
-async function showTrainingPrompts(root, run) {
-  if (root.querySelector('.trends button')) return;
-  const view = new TrainingPromptsView(run);
-  root.replaceChildren(view.element);
-  await view.load(0);
+  return el('div', {}, heading, await groupCards(run, { purpose: 'train', step }, (group) => group.number === number));
 }

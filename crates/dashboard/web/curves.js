@@ -1,0 +1,16 @@
+// The view Curves: the workers and the charts of the chosen runs.
+
+class CurvesView {
+  constructor() {
+    const help = 'drag to zoom, double-click to reset, click a step to see its completions';
+    this.grid = new ChartGrid({ isOverSeeds: false, open: (purpose, step) => go({ view: 'completions', round: `${purpose} ${step}` }), help });
+    this.workers = el('div', { id: 'workers' });
+    this.element = el('div', {}, this.workers, this.grid.element);
+  }
+
+  /** @param {Run[]} runs */
+  update(runs) {
+    updateChildren(this.workers, workerTables(runs));
+    this.grid.show(runs.map((run) => ({ name: run.name, runs: [run] })));
+  }
+}
