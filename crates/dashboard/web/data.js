@@ -65,6 +65,7 @@ async function refresh(name) {
   try {
     fresh = await ask('run', name, old?.done ?? 0);
   } catch (error) {
+    if (old) old.isOutdated = true;
     if (!(error instanceof RequestError) || error.status !== 404) throw error;
     known.delete(name);
     return;

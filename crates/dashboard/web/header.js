@@ -52,7 +52,7 @@ function showRunList(runs) {
  * @param {Run[]} runs
  */
 function runListRow(entry, runs) {
-  const chosen = place().runs.filter((name) => !missingRuns().includes(name));
+  const chosen = missingRuns().length ? [] : place().runs;
   const others = chosen.filter((name) => name !== entry.name);
   const isChosen = chosen.includes(entry.name);
   const toggle = () => go({ runs: isChosen ? others : [...others, entry.name].slice(-MAX_OVERLAID_RUNS) });

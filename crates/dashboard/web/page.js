@@ -107,7 +107,10 @@ function show() {
 
   const { Class, owner } = VIEWS[view];
   const holder = getOrCreate(viewHolders, `${view} ${owner?.(runs[0])}`, () => new ViewHolder(new Class()));
-  if (!holder.element.isConnected) byId('view').replaceChildren(holder.element);
+  if (!holder.element.isConnected) {
+    byId('view').replaceChildren(holder.element);
+    scrollTo(0, 0);
+  }
   holder.runs = runs;
   holder.update();
 }
