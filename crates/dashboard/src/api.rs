@@ -46,8 +46,8 @@ use tina_run::{
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    DashboardError, completions, episode::task_text, examples, metrics, notes, timeline,
-    training_prompts,
+    DashboardError, completions, early_accuracy, episode::task_text, examples, metrics, notes,
+    timeline, training_prompts,
 };
 
 /// How many bytes of a log are shown, counted from its end.
@@ -355,6 +355,7 @@ impl Runs {
         }
         let (measure, best) = (Measure::for_run(&evals), best_step(&evals));
         steps.retain(|step| step.step > after);
+        early_accuracy::fill(&mut steps);
         let run_id = reader.run_id()?;
         let now = self.now.as_ref().map(|now| now.borrow().clone());
         let now = now.filter(|now| run.is_described_by(now, &run_id));

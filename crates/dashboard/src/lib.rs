@@ -1,8 +1,8 @@
 //! The web dashboard. It only reads a run's folder, so it works for live, finished and crashed runs
 //! alike.
 //!
-//! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples`
-//!   and `notes`. `turning_point` finds peaks and troughs in training curves.
+//! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples`,
+//!   `early_accuracy` and `notes`. `turning_point` finds peaks and troughs in training curves.
 //! - `training_prompts` lists the prompts that were trained on, by their `trend`.
 //! - `timeline` arranges the spans of each step in lanes, and writes them as a [`trace`].
 //! - [`serve`] serves the dashboard and Prometheus `metrics` over HTTP. [`router`] returns the same
@@ -11,6 +11,7 @@
 
 mod api;
 mod completions;
+mod early_accuracy;
 mod episode;
 mod examples;
 mod metrics;

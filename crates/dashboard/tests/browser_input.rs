@@ -94,12 +94,20 @@ async fn completions_follow_the_run_until_the_user_opens_something() {
     ));
 
     browser.eval("document.querySelector('.group header button').click()");
-    advance(&run, &mut browser, 3).await;
+    run.record(3, |record| record.phases = Some(Default::default()));
+    run.flush().await;
+    browser.wait_for_text("#state", "step 3 of");
     assert_eq!(browser.eval(STEP), "2");
     assert_eq!(
         browser.eval("document.querySelector('.prompt').hidden"),
         false
     );
+
+    browser.eval("go({ round: 'eval 2' })");
+    browser.wait_for_text(".group header", "1 of 1 correct");
+    open_tab(&mut browser, "Timeline");
+    open_tab(&mut browser, "Completions");
+    assert_eq!(browser.eval("place().round"), "eval 2");
 
     // The step that is being sampled is the last, until the next one begins.
     let later = "document.querySelector('[aria-label=later]')";

@@ -173,6 +173,22 @@ async fn a_killed_coordinator_gets_a_banner_that_stays_in_sight() {
 
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
+async fn an_error_in_place_of_the_run_doesnt_leave_it_running() {
+    let run = FakeRun::begin((2, 2));
+    let _coordinator = lock(run.folder.path(), LockHolder::Coordinator).unwrap();
+    let (_server, mut browser) = watch(&run).await;
+    for (status, state, words) in [(500, "unknown", "<h1>"), (502, "disconnected", "is as of")] {
+        browser.eval(&format!(
+            "fetch = async () => new Response('<h1>', {{ status: {status} }})"
+        ));
+        assert_is_not_running(&mut browser, state);
+        assert!(text_of(&mut browser, "#trouble").contains(words));
+    }
+    browser.assert_nothing_thrown();
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_finished_run_is_no_failure_when_its_server_exits() {
     let run = FakeRun::begin((2, 2));
     let (mut server, mut browser) = watch(&run).await;
@@ -226,15 +242,30 @@ async fn workers_that_join_leave_or_are_lost_are_marked() {
     let words = "worker-1 joined after step 5; worker-1 left after step 8";
     assert_step_5_is_marked(&mut browser, words);
 
-    // A worker that is restarted at once is in every step.
-    status.send_modify(|status| {
-        Arc::make_mut(status).events.push(v1::StatusEvent {
-            step: 12,
-            text: "worker worker-0 was lost: the connection broke; 0 workers connected".to_owned(),
-            ..Default::default()
-        });
+    // The coordinator announces these before any step has them.
+    let events = [
+        (
+            0,
+            "worker worker-0 joined (cpu, node pid 1); 1 worker connected",
+        ),
+        (
+            4,
+            "worker worker-1 joined (cpu, node pid 2); 2 workers connected",
+        ),
+        (8, "worker worker-1 was drained; 1 worker connected"),
+        (
+            12,
+            "worker worker-0 was lost: it crashed; 0 workers connected",
+        ),
+    ];
+    let events = events.map(|(step, text)| v1::StatusEvent {
+        step,
+        text: text.to_owned(),
+        ..Default::default()
     });
-    browser.wait_for_text("#forks", "worker-0 was lost after step 12");
+    status.send_modify(|status| Arc::make_mut(status).events = events.to_vec());
+    let words = "(worker-1 joined after step 4; worker-1 was drained after step 8; worker-0 was lost after step 12)";
+    browser.wait_for_text("#forks", words);
     browser.wait(&is_marked(12));
     browser.assert_nothing_thrown();
 }
@@ -352,8 +383,14 @@ async fn an_invalid_step_leaves_the_old_one() {
             "document.querySelector('.sample') && {STEP}.value === '{shown}'"
         ));
     }
-    // The input's arrow adds 1.
-    enter(&mut browser, "1", "8");
+    // Both change the number by 1, but only the arrow means the next evaluation.
+    browser.eval(&format!("{STEP}.focus(); {STEP}.select()"));
+    browser.call("Input.insertText", json!({"text": "1"}));
+    browser.press("Enter");
+    browser.wait_for_text("#view", "Step 1 isn't available");
+    assert_eq!(browser.eval(&format!("{STEP}.value")), "0");
+    browser.press("ArrowUp");
+    browser.wait(&format!("{STEP}.value === '8'"));
     browser.assert_nothing_thrown();
 }
 

@@ -151,6 +151,7 @@ impl Browser {
             let code = match key {
                 "Enter" => 13,
                 "ArrowLeft" => 37,
+                "ArrowUp" => 38,
                 _ => 9,
             };
             let event = json!({"type": kind, "key": key, "code": key, "text": text, "windowsVirtualKeyCode": code});

@@ -137,6 +137,7 @@ class CompletionsView {
     const usual = hasTrained || !this.steps.has('eval') ? purposes[0] : 'eval';
     const purpose = purposes.find((one) => one === addressedRound()?.purpose) ?? usual;
     const step = this.picker.update(purpose, this.steps.get(purpose) ?? [], run.done);
+    this.picker.correctAddress();
     setOptions(this.purposes, purposes.map((one) => [one, purposeTitle(one)]), purpose);
     await this.load(withMeasureOfRound(run, purpose, step), purpose, step);
   }

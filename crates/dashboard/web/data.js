@@ -7,6 +7,8 @@
 
 /** A large run may take long to read, so this only ends requests that the network has lost. */
 const REQUEST_TIMEOUT_MS = 120_000;
+/** With these statuses, a proxy says that the server behind it doesn't answer. */
+const GATEWAY_ERRORS = [502, 503, 504];
 
 /** @type {Record<string, any> | null} */
 const saved = JSON.parse(byId('saved')?.textContent ?? 'null');
@@ -48,6 +50,7 @@ async function ask(...parts) {
 
   const options = { headers: authorization(), signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) };
   const response = await fetch(`data/${parts.map(encodeURIComponent).join('/')}`, options).catch(throwUnreachable);
+  if (GATEWAY_ERRORS.includes(response.status)) throwUnreachable();
   const text = await response.text().catch(throwUnreachable);
   if (!response.ok) throw new RequestError(text, response.status);
   return JSON.parse(text);
@@ -65,16 +68,15 @@ async function refresh(name) {
   try {
     fresh = await ask('run', name, old?.done ?? 0);
   } catch (error) {
-    if (old) old.isOutdated = true;
     if (!(error instanceof RequestError) || error.status !== 404) throw error;
     known.delete(name);
     return;
   }
   if (known.get(name) !== old) return; // A concurrent call has added these steps.
 
-  const isContinued = old && fresh.run_id === old.run_id && fresh.done >= old.done;
+  const isContinued = old && fresh.run_id === old.run_id && fresh.done >= old.done && !beginsAccuracy(old, fresh);
   if (old && !isContinued) fresh = await ask('run', name, 0);
-  known.set(name, isContinued ? continuedRun(old, fresh) : { ...fresh, steps: withEarlyAccuracy(fresh.steps) });
+  known.set(name, isContinued ? continuedRun(old, fresh) : fresh);
 }
 
 /**
@@ -84,29 +86,18 @@ async function refresh(name) {
  * @returns {Run}
  */
 function continuedRun(old, fresh) {
-  const steps = fresh.steps.length ? withEarlyAccuracy(old.steps.concat(fresh.steps)) : old.steps;
+  const steps = fresh.steps.length ? old.steps.concat(fresh.steps) : old.steps;
   const ending = (/** @type {Run} */ { evals }) => JSON.stringify([evals.length, evals.at(-1)]);
   const evals = ending(old) === ending(fresh) ? old.evals : fresh.evals;
   return { ...fresh, steps, evals, about: { ...old.about, ...fresh.about } };
 }
 
 /**
- * A graded reward has no accuracy until its first correct completion shows that it can have one. From then on, the steps before
- * are known to have had an accuracy of 0.
- * @param {any[]} steps
+ * The first accuracy also gives the earlier steps one (`src/early_accuracy.rs`), so they have to be read again.
+ * @param {Run} old
+ * @param {Run} fresh
  */
-function withEarlyAccuracy(steps) {
-  let hasAccuracy = false;
-  const filled = steps.toReversed().map((step) => {
-    hasAccuracy = step.accuracy != null || (hasAccuracy && !step.precedes_change);
-    const hasNoneCorrect = step.reward_range && step.reward_range.lowest_correct == null && readField(step, ['reward_mean']) !== null;
-    if (!hasAccuracy || step.accuracy != null || !hasNoneCorrect) return step;
-
-    const zeros = { accuracy: 0, accuracy_untruncated: step.truncated_share < 1 ? 0 : null, groups_all_correct: 0, groups_all_wrong: 1 };
-    return { ...step, ...zeros, unmeasured: step.unmeasured.filter((/** @type {string} */ field) => !(field in zeros)) };
-  });
-  return filled.reverse();
-}
+const beginsAccuracy = (old, fresh) => old.done > 0 && old.steps.at(-1)?.accuracy == null && fresh.steps.some((step) => step.accuracy != null);
 
 /**
  * Returns the steps whose completions can be shown, for each purpose that has any: `train`, `eval` and the suites.

@@ -27,13 +27,13 @@ function silentSeconds(run) {
 
 /**
  * Returns how a run has ended, `running`, or why it isn't known to be running.
- * @param {{ name: string, state?: string, isOutdated?: boolean }} run
+ * @param {{ name: string, state?: string }} run
  */
 function stateOf(run) {
   if (run.state !== 'running') return run.state ?? '';
   if (saved) return 'running when saved';
   if (connection.state !== 'connected') return connection.state;
-  if (run.isOutdated) return 'unknown';
+  if (connection.error) return 'unknown';
   return silentSeconds(run) ? 'not responding' : 'running';
 }
 

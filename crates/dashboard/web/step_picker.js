@@ -25,18 +25,24 @@ class StepPicker {
     this.steps = [];
     this.step = -1;
     this.isBeingEdited = false;
+    this.isSpun = false;
 
     this.earlier = el('button', { 'aria-label': 'earlier', onclick: () => this.move(-1) }, '◀');
     this.later = el('button', { 'aria-label': 'later', onclick: () => this.move(1) }, '▶');
     this.newest = el('button', { onclick: () => go({ round: null }) }, 'newest');
-    this.input = el('input', { type: 'number', 'aria-label': 'step', oninput: () => (this.isBeingEdited = true), onchange: () => this.openTyped() });
+    this.input = el('input', { type: 'number', 'aria-label': 'step', onchange: () => this.openTyped() });
+    this.input.oninput = (/** @type {InputEvent} */ { inputType }) => {
+      this.isBeingEdited = true;
+      // The input's arrows have no type in Chromium, and this one in Firefox.
+      this.isSpun = !inputType || inputType === 'insertReplacementText';
+    };
     this.input.onblur = () => this.showNumber();
     this.element = el('span', {}, this.earlier, ' ', this.input, ' ', this.later, ' ', this.newest);
     this.notice = el('span', { class: 'soft', role: 'status' });
   }
 
   /**
-   * Returns the step to show: the nearest to that of the address, or else the newest finished one. The address is corrected to it.
+   * Returns the step to show: the nearest to that of the address, or else the newest finished one.
    * @param {string} purpose
    * @param {number[]} steps They are in order, and there is at least one.
    * @param {number} done
@@ -48,13 +54,17 @@ class StepPicker {
     else if (step !== this.step || purpose !== this.purpose) this.notice.textContent = '';
     Object.assign(this, { purpose, steps, step });
 
-    const round = wanted && `${purpose} ${step}`;
-    if (round !== place().round) remember({ round });
     this.earlier.disabled = step === steps[0];
     this.later.disabled = step === steps.at(-1);
     this.newest.disabled = !wanted;
     if (!this.isBeingEdited) this.showNumber();
     return step;
+  }
+
+  /** Makes the address name the step that is shown, if it names any. */
+  correctAddress() {
+    const round = addressedRound() && `${this.purpose} ${this.step}`;
+    if (round !== place().round) remember({ round });
   }
 
   /** Stops following the newest step. */
@@ -81,7 +91,7 @@ class StepPicker {
     if (!Number.isSafeInteger(typed) || typed < 0) return;
 
     // The input's arrows count in ones, which would never reach the next evaluation.
-    if (Math.abs(typed - this.step) === 1) this.move(typed - this.step);
+    if (this.isSpun) this.move(Math.sign(typed - this.step));
     else go({ round: `${this.purpose} ${typed}` });
   }
 }

@@ -24,20 +24,32 @@ function recordedWorkerChanges(steps) {
 }
 
 /**
- * Returns the changes of a run's workers, oldest first. The steps show a loss only two steps later, and not at all if the worker is
- * restarted at once, so losses are also taken from the coordinator's events.
+ * Returns the changes that the coordinator has announced (`crates/scheduler/src/workers/membership.rs`), without the run's first workers.
  * @param {Run} run
  * @returns {WorkerChange[]}
  */
-function workerChanges(run) {
-  /** @type {WorkerChange[]} */
-  const losses = (run.now?.events ?? []).flatMap((/** @type {{ step: number, text: string }} */ { step, text }) => {
-    const worker = /^worker (.+?) was lost: /.exec(text)?.[1];
-    return worker ? [{ step, worker, verb: 'was lost' }] : [];
+function announcedWorkerChanges(run) {
+  return (run.now?.events ?? []).flatMap((/** @type {{ step: number, text: string }} */ { step, text }) => {
+    const [, worker, verb] = /^worker (.+?) (joined|left|was drained|was lost)(?: \(|[:;])/.exec(text) ?? [];
+    return worker && !(verb === 'joined' && step === 0) ? [{ step, worker, verb }] : [];
   });
-  const isLoss = (/** @type {WorkerChange} */ { step, worker, verb }) => verb === 'left' && losses.some((loss) => loss.worker === worker && loss.step === step);
+}
+
+/**
+ * Returns the changes of a run's workers, oldest first. Only the steps are stored, but they show a change late, and a quick restart
+ * not at all.
+ * @param {Run} run
+ */
+function workerChanges(run) {
+  const announced = announcedWorkerChanges(run);
+  /** @param {WorkerChange} change */
+  const isAnnounced = ({ step, worker, verb }) => {
+    const own = announced.filter((other) => other.worker === worker && (other.verb === 'joined') === (verb === 'joined'));
+    // A worker that has joined may take several steps to load the model.
+    return own.some((other) => (verb === 'joined' ? other.step <= step : other.step === step));
+  };
   const recorded = getOrCreate(workerChangesBySteps, run.steps, () => recordedWorkerChanges(run.steps));
-  return [...recorded.filter((change) => !isLoss(change)), ...losses].sort((one, other) => one.step - other.step);
+  return [...recorded.filter((change) => !isAnnounced(change)), ...announced].sort((one, other) => one.step - other.step);
 }
 
 /** @param {Run} run */
