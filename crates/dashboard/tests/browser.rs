@@ -239,7 +239,7 @@ async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
         "{ const others = window.fetch;
            const say = (content) => new Response(`data: ${JSON.stringify({ choices: [{ delta: { content }, finish_reason: 'stop' }] })}\\n\\n`);
            window.fetch = async (path, options) => {
-             if (path === 'v1/models') return Response.json({ data: [{ id: 'best' }, { id: 'base' }] });
+             if (path === 'v1/models') return Response.json({ data: [{ id: 'best' }, { id: 'base' }, { id: 'latest' }] });
              if (path !== 'v1/chat/completions') return others(path, options);
              const { model, messages } = JSON.parse(options.body);
              return say(`${model} read ${messages[0].content}`);

@@ -26,6 +26,9 @@ function shownCall(call) {
   return `${call.name}(${fields.map(([name, value]) => `${name}=${JSON.stringify(value)}`).join(', ')})`;
 }
 
+/** @param {string} model */
+const modelTitle = (model) => (/^\d+$/.test(model) ? `step ${model}` : model);
+
 /** One model's answer to one prompt. */
 class AnswerCard {
   /**
@@ -38,7 +41,7 @@ class AnswerCard {
     this.step = el('span', { class: 'soft' });
     this.reasoning = el('div', { class: 'soft reasoning' });
     this.text = el('pre');
-    this.element = el('div', { class: 'sample not-judged', 'aria-busy': 'true' }, el('b', {}, model), this.step, this.reasoning, this.text);
+    this.element = el('div', { class: 'sample not-judged', 'aria-busy': 'true' }, el('b', {}, modelTitle(model)), this.step, this.reasoning, this.text);
   }
 
   /**
@@ -127,7 +130,7 @@ class ChatView {
     // The API lists the adapter `15` as `step-15`.
     const others = this.listedAdapters.filter((name) => name !== 'base' && name !== `step-${served}`);
     const names = [...new Set([served, ...others, selected])];
-    setOptions(this.adapters, names.map((name) => [name, name || 'only the base model']), selected);
+    setOptions(this.adapters, names.map((name) => [name, modelTitle(name) || 'only the base model']), selected);
   }
 
   async listAdapters() {
