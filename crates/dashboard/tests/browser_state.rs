@@ -226,7 +226,7 @@ async fn the_config_and_the_logs_follow_a_running_job() {
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_that_join_leave_or_are_lost_are_marked() {
     let run = FakeRun::begin((2, 2));
-    for step in 1..=12 {
+    for step in 1..=18 {
         let workers = if (6..=9).contains(&step) { 2 } else { 1 };
         let activity = (0..workers).map(|number| v1::WorkerActivity {
             worker_id: format!("worker-{number}"),
@@ -254,7 +254,7 @@ async fn workers_that_join_leave_or_are_lost_are_marked() {
         ),
         (8, "worker worker-1 was drained; 1 worker connected"),
         (
-            12,
+            18,
             "worker worker-0 was lost: it crashed; 0 workers connected",
         ),
     ];
@@ -264,9 +264,9 @@ async fn workers_that_join_leave_or_are_lost_are_marked() {
         ..Default::default()
     });
     status.send_modify(|status| Arc::make_mut(status).events = events.to_vec());
-    let words = "(worker-1 joined after step 4; worker-1 was drained after step 8; worker-0 was lost after step 12)";
+    let words = "(worker-1 joined after step 4; worker-1 was drained after step 8; worker-0 was lost after step 18)";
     browser.wait_for_text("#forks", words);
-    browser.wait(&is_marked(12));
+    browser.wait(&is_marked(18));
     browser.assert_nothing_thrown();
 }
 
