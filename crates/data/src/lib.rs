@@ -40,6 +40,7 @@ pub use conversion::{
     row_reward::{RowReward, rewards_need_rows},
     sft_example::{SftExample, SftSequence},
     speakers::dialogue_messages,
+    teacher_template::TeacherPromptError,
     template::{PromptTemplate, TemplateError},
     tools::{ToolChat, ToolError, ToolList, ToolListError, ToolReader},
     traces::Traces,
@@ -79,7 +80,7 @@ pub use prompts::{
     question_template::{QuestionTemplate, QuestionTemplateError},
     render::{PromptRenderer, TEMPLATE_TIME, read_chat_template},
     stored_prompts::{prompts_from_json, prompts_to_json},
-    teacher_prompt::{TeacherPromptError, TeacherPrompts},
+    teacher_prompt::TeacherPrompts,
 };
 pub use repairs::Repairs;
 pub use sources::{

@@ -34,6 +34,7 @@ pub(crate) mod row_reward;
 pub(crate) mod sft_example;
 pub(crate) mod speakers;
 pub(crate) mod target;
+pub(crate) mod teacher_template;
 pub(crate) mod template;
 pub(crate) mod tokenized;
 pub(crate) mod tools;

@@ -7,8 +7,9 @@ use tina_reward::Reward;
 
 use crate::{
     DataError, Example, Filter, PromptTemplate, ReaderOptions, RowFormat, RowReward, Source,
-    ToolReader, conversion::row_reward::rewards_need_rows,
-    prompts::teacher_prompt::teacher_needs_rows, read_examples,
+    ToolReader,
+    conversion::{row_reward::rewards_need_rows, teacher_template::teacher_needs_rows},
+    read_examples,
 };
 
 /// The settings of one source, with defaults inherited from `[data]`.
