@@ -121,7 +121,9 @@ impl BenchModel {
     /// The config's data type replaces that of `options`.
     fn load(args: &ModelArgs, options: LoadOptions) -> Result<Self> {
         let config = load_config(&args.config, &args.sets)?;
-        let model = tina_model::open(&config.model.source.parse::<ModelSource>()?)?;
+        let mut model = tina_model::open(&config.model.source.parse::<ModelSource>()?)?;
+        let context = config.model.longer_context();
+        model.text.config.extend_context(context)?;
         let options = LoadOptions {
             dtype: config.model.dtype,
             ..options

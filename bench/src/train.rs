@@ -47,6 +47,7 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
         run_id: String::new(),
         run_dir: String::new(),
         source: config.model.source.parse()?,
+        longer_context: config.model.longer_context(),
         dtype: config.model.dtype,
         max_sequence_tokens: training.prompt + training.completion,
         max_prompt_tokens: training.prompt,

@@ -39,7 +39,8 @@ impl LearnerModel {
     pub(crate) fn load(mut settings: Settings, device: DeviceName) -> Result<Self, LearnerError> {
         info!(source = %settings.source, %device, "loading the model");
         let started = Instant::now();
-        let model = tina_model::open(&settings.source)?;
+        let mut model = tina_model::open(&settings.source)?;
+        model.text.config.extend_context(settings.longer_context)?;
         let config = &model.text.config;
         if settings.max_sequence_tokens > config.max_positions {
             return Err(Incompatibility::ContextLength {

@@ -6,7 +6,7 @@ use tina_config::{
     AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, PromptPrefixes,
     Reload, RewardAggregation, RunConfig, StageSchedule,
 };
-use tina_model::{BackendNeeds, BatchSizes, Dtype, LoraConfig, ModelSource};
+use tina_model::{BackendNeeds, BatchSizes, Dtype, LongerContext, LoraConfig, ModelSource};
 use tina_proto::v1::{RunSpec, TeacherIdentity};
 use tina_trainer::{
     AdamW, Loss, Muon, Optimizer,
@@ -69,6 +69,7 @@ pub struct Settings {
     /// The run's folder on the coordinator's machine.
     pub run_dir: String,
     pub source: ModelSource,
+    pub longer_context: Option<LongerContext>,
     /// The dtype of the base model.
     pub dtype: Dtype,
     pub adapter_transport: AdapterTransport,
@@ -106,6 +107,7 @@ impl Settings {
             .source
             .parse()
             .map_err(LearnerError::ModelSource)?;
+        let longer_context = config.model.longer_context();
         let dtype = config.model.dtype;
         let adapter_transport = config.cluster.adapter_transport;
         let loaded_with = RunSpec {
@@ -129,6 +131,7 @@ impl Settings {
             run_id: spec.run_id.clone(),
             run_dir: spec.run_dir.clone(),
             source,
+            longer_context,
             dtype,
             adapter_transport,
             max_sequence_tokens: spec.max_sequence_tokens as usize,

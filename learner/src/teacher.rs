@@ -234,7 +234,10 @@ impl Teacher {
                     ..LoadOptions::for_sampling(Device::open(device)?)
                 };
                 let source = name.parse().map_err(LearnerError::TeacherSource)?;
-                let files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;
+                let mut files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;
+                let shape = &mut files.text.config;
+                let extended = shape.extend_context(model.settings.longer_context);
+                extended.map_err(LearnerError::TeacherSource)?;
                 check_weights(
                     "teacher.source",
                     settings.identity.model_digest.as_ref(),

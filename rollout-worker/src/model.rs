@@ -39,7 +39,9 @@ pub(crate) async fn obtain_and_load(
     options: WorkerOptions,
     links: NcclTransport,
 ) -> Loaded {
-    let model = obtain(&run.config, &offer.model_digest, &options).await?;
+    let mut model = obtain(&run.config, &offer.model_digest, &options).await?;
+    let context = run.config.model.longer_context();
+    model.text.config.extend_context(context)?;
     blocking(move || {
         let device = choose_backend(options.device, &model, &run.config)?;
         let options = WorkerOptions { device, ..options };

@@ -6,6 +6,7 @@ mod early_stopping;
 mod folder;
 mod fork;
 mod live_changes;
+mod long_context;
 mod long_runs;
 mod open_steps;
 mod remote_store;

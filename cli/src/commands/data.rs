@@ -97,6 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     cpu_threads::follow(&config);
     let source: ModelSource = config.model.source.parse()?;
     let mut text = tina_model::open_text(&source)?;
+    text.config.extend_context(config.model.longer_context())?;
     let renderer = PromptRenderer::new(&config, &mut text)?;
     let data = load(&config, &renderer)?;
     config.settle_steps(data.train_len());

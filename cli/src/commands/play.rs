@@ -140,7 +140,12 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     let compute = args.compute.as_in_run(&config);
     let open = || match &run {
         Some(run) => Ok(run.open_model(&super::data::print_note)?.model),
-        None => policy::plain_model(&config.model.source),
+        None => {
+            let mut model = policy::plain_model(&config.model.source)?;
+            let context = config.model.longer_context();
+            model.text.config.extend_context(context)?;
+            Ok(model)
+        }
     };
     let (mut text, decoder, _) = compute.load(open, None, false)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;

@@ -180,6 +180,7 @@ pub(super) async fn open_adapters(
             tokenizer_digest: Some(origin.tokenizer_digest.clone()),
             chat_template_sha256: template.map(|text| hex(&sha256(text.as_bytes()))),
             prompt_settings: prompt_settings(config),
+            longer_context: config.model.longer_context(),
             inherited: inherited.unwrap_or_default(),
             prompts_by_step: journal
                 .read(move |reader| trained_prompts(reader, &frame))

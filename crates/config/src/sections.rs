@@ -7,7 +7,7 @@
 
 use tina_base::device::DeviceName;
 use tina_config_schema::{Arguments, POSITIVE, choices, positive_to, section};
-use tina_model_files::{Dtype, LoraModule};
+use tina_model_files::{ContextScaling, Dtype, LongerContext, LoraModule};
 use tina_reward::task::TaskName;
 
 use super::rules::{
@@ -110,6 +110,25 @@ section! {
         #[change = Operational]
         #[reload = Nobody]
         backend: Backend = Backend::Auto;
+        /// Extends the context to this length, if the model's own is shorter (docs/long-context.md). The same
+        /// holds for teacher.source. Unset: `max_position_embeddings` of the model.
+        #[change = Fork(Samples, Evaluations, PassRates)]
+        #[unit = "tokens"]
+        #[range = 1..=MAX_TOKENS]
+        context_length: Option<u32> = None;
+        /// How RoPE is adapted where model.context_length extends the context. `yarn`: YaRN, by the ratio of the
+        /// two lengths. `none`: not at all, as if only `max_position_embeddings` were raised. Unset: `yarn`.
+        #[change = Fork(Samples, Evaluations, PassRates)]
+        rope_scaling: Option<ContextScaling> = None;
+    }
+}
+
+impl ModelSection {
+    pub fn longer_context(&self) -> Option<LongerContext> {
+        Some(LongerContext {
+            tokens: self.context_length? as usize,
+            scaling: self.rope_scaling.unwrap_or(ContextScaling::Yarn),
+        })
     }
 }
 

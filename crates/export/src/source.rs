@@ -89,10 +89,15 @@ impl<'a> ExportSource<'a> {
         };
 
         let mut config = RunConfig::for_adapter(&name, &model, &adapter.config)?;
+        let provenance = Provenance::find(&folder)?;
+        if let Some(context) = provenance.as_ref().and_then(|one| one.longer_context) {
+            config.model.context_length = u32::try_from(context.tokens).ok();
+            config.model.rope_scaling = Some(context.scaling);
+        }
         if let Ok(text) = tina_model::open_text(&model.parse()?) {
             adapter.load(&text.config, &tina_model::Device::Cpu)?;
-            let has_foreign_template = Provenance::find(&folder)?.is_none()
-                && tina_model::SavedTemplate::find(&folder)?.is_some();
+            let has_foreign_template =
+                provenance.is_none() && tina_model::SavedTemplate::find(&folder)?.is_some();
             // Without any chat template, the adapter must have been trained on raw prompts.
             config.data.chat = text.chat.is_some() || has_foreign_template;
         }

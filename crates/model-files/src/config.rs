@@ -11,6 +11,7 @@ use crate::{
     lora::LoraModule,
 };
 
+mod context;
 mod families;
 mod hf_json;
 mod mixers;
@@ -20,10 +21,12 @@ mod rope;
 mod tests;
 mod transformers;
 
+pub use context::{ContextScaling, LongerContext};
 pub use families::{Architecture, FAMILIES, Multipliers, QueryScaling};
 pub use hf_json::{read_json, stop_token_ids};
 pub use mixers::{LayerKind, Recurrent, SlidingWindow};
 pub use names::{StoredMatrix, StoredTensor, TensorNames, is_unused_tensor};
+pub(crate) use rope::yarn_scale;
 pub use rope::{RopeScaling, RopeVariant};
 pub use tina_kernels::rows::Activation;
 pub use transformers::{CAUSAL_LM_CLASS, TransformersModel};

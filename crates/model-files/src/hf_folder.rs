@@ -42,8 +42,11 @@ pub fn write(
             add_special_tokens(folder, text)?;
             if shape != text.config {
                 new_config(&shape, text)?
+            } else if let Some(extended) = extended_config(source, &shape)? {
+                raise_tokenizer_limit(folder, shape.max_positions)?;
+                extended
             } else {
-                read_object(source, CONFIG)?
+                read_config(source)?
             }
         }
         ModelLocation::Gguf(_) => {
@@ -76,6 +79,36 @@ pub fn write(
         }
     }
     write_weights(folder, &shape, weights, dtype)
+}
+
+pub fn read_config(folder: &Path) -> Result<Map<String, Value>> {
+    read_object(folder, CONFIG)
+}
+
+/// Returns a folder's `config.json` with the context of `model`, if that is longer than the file's.
+pub fn extended_config(folder: &Path, model: &ModelConfig) -> Result<Option<Map<String, Value>>> {
+    if model.transformers.is_some() {
+        return Ok(None);
+    }
+    let own = ModelConfig::from_hf_json(&read_text(&folder.join(CONFIG))?)?;
+    if model.max_positions <= own.max_positions {
+        return Ok(None);
+    }
+    let mut config = read_config(folder)?;
+    model.write_context(&mut config)?;
+    Ok(Some(config))
+}
+
+/// transformers truncates texts to this limit, and vLLM may take it for the context length.
+fn raise_tokenizer_limit(folder: &Path, tokens: usize) -> Result<()> {
+    let mut tokenizer = read_object(folder, TOKENIZER_CONFIG)?;
+    match tokenizer.get_mut("model_max_length") {
+        Some(limit) if limit.as_u64().is_some_and(|own| own < tokens as u64) => {
+            *limit = tokens.into();
+            save(folder, TOKENIZER_CONFIG, &pretty(&tokenizer.into()))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Adds the tokens that only `special_tokens_map.json` has to the folder's `tokenizer_config.json`.
@@ -121,6 +154,7 @@ fn read_object(folder: &Path, name: &str) -> Result<Map<String, Value>> {
 
 fn new_config(shape: &ModelConfig, text: &TextModel) -> Result<Map<String, Value>> {
     let mut config = shape.to_hf_json()?;
+    shape.write_context(&mut config)?;
     config.extend(special_token_ids(text));
     Ok(config)
 }

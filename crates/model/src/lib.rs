@@ -88,9 +88,9 @@ pub use tina_kernels::{
 };
 pub use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, BatchSizes, ChatMessage, ChatRole, ChatTemplate, ChatToolCall,
-    Dtype, ExportDtype, GpuWorkload, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource,
-    OpenedModel, Result, SamplingDefaults, TemplateDialect, TextModel, TextStream, Tokenizer,
-    TrainingSizes, WordEncoder,
+    Dtype, ExportDtype, GpuWorkload, LongerContext, LoraConfig, LoraModule, ModelConfig,
+    ModelError, ModelSource, OpenedModel, Result, SamplingDefaults, TemplateDialect, TextModel,
+    TextStream, Tokenizer, TrainingSizes, WordEncoder,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,

@@ -8,7 +8,7 @@ use tina_model_files::{BatchSizes, Dtype, OpenedModel, Result};
 
 use crate::{Adapter, Decoder, Device, LoadOptions, cuda::Coverage, lock};
 
-/// The models that this process has loaded, keyed by digest, device and dtype.
+/// The models that this process has loaded, keyed by digest, context, device and dtype.
 static LOADED: Mutex<Vec<(String, Weak<Decoder>)>> = Mutex::new(Vec::new());
 
 /// A policy version that a learner has prepared on this model.
@@ -36,7 +36,9 @@ impl Decoder {
         dtype: Dtype,
         sizes: &BatchSizes,
     ) -> Result<Arc<Self>> {
-        let key = format!("{} {device} {dtype:?}", model.digest);
+        let config = &model.text.config;
+        let context = (config.max_positions, &config.rope_scaling);
+        let key = format!("{} {context:?} {device} {dtype:?}", model.digest);
         // The lock is held while loading, so a concurrent caller waits and then gets the same copy.
         let mut loaded = lock(&LOADED);
         loaded.retain(|(_, decoder)| decoder.strong_count() > 0);

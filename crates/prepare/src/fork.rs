@@ -234,6 +234,10 @@ impl<'a> Parent<'a> {
             if recorded.needs_teacher() && changed.contains(&ChangedInput::Teacher) {
                 return Err(cannot_rebuild(MissingInput::Teacher));
             }
+            if recorded.stage.config.model.longer_context() != inputs.config.model.longer_context()
+            {
+                return Err(cannot_rebuild(MissingInput::Context));
+            }
             recorded.check_teacher(&current).map_err(cannot_rebuild)?;
             if self.journal.update(step)?.is_some() {
                 continue;

@@ -2,10 +2,14 @@
 //! dataset. A resumed run gets them from the commits on the Hub that it started with, or from
 //! others with the same files.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
+use serde_json::Value;
 use tina_base::digest::Digest;
-use tina_config::RunConfig;
+use tina_config::{RunConfig, SettingChange};
 use tina_data::{Dataset, EarlierExamples, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel};
 use tina_run::{
@@ -13,7 +17,7 @@ use tina_run::{
     folder::{ADAPTERS, EXAMPLES_FILE},
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
-    open::{HubCommits, Origin, RunRecord, local_model_digest},
+    open::{HubCommits, Origin, RunRecord, local_model_config, local_model_digest},
     settings_history::{SettingsHistory, Stage, StageDigests},
     status::best_kept_step,
     teacher_adapter::{TeacherAdapter, copy_for_resume},
@@ -37,13 +41,38 @@ pub enum ChangedModel {
     },
     #[error(
         "model.source: {name} is not the base model that the run began with: its weights or its config.json \
-         differ (digest {found:.12} instead of {recorded:.12}). Restore the model's files, or start a new run"
+         differ (digest {found:.12} instead of {recorded:.12}){}. Restore the model's files, or start a new run, \
+         which lora.init_from can give this run's adapter{}",
+        list_edits(.edits),
+        context_remedy(.edits)
     )]
     Files {
         name: String,
         found: String,
         recorded: String,
+        /// The fields of `config.json` that differ, as far as the run has recorded them.
+        edits: Vec<SettingChange>,
     },
+}
+
+fn list_edits(edits: &[SettingChange]) -> String {
+    let list = edits.iter().map(|edit| format!("; {edit}"));
+    list.collect::<Vec<_>>().concat()
+}
+
+fn context_remedy(edits: &[SettingChange]) -> String {
+    let edit_of = |field: &str| edits.iter().find(|edit| edit.key == field);
+    let Some(length) = edit_of("max_position_embeddings") else {
+        return String::new();
+    };
+    let scaling = match edit_of("rope_scaling").or(edit_of("rope_parameters")) {
+        Some(_) => "",
+        None => " --set model.rope_scaling=none",
+    };
+    format!(
+        ". For a longer context, restore config.json, and fork the run with --set model.context_length={}{scaling}",
+        length.is
+    )
 }
 
 /// What a resumed run, or the parent of a fork, was started with. A new run has the default.
@@ -239,6 +268,8 @@ impl Inputs {
         let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
         let mut text = tina_model::open_text_in_dialect(&source, earlier.template_dialect())
             .map_err(model_error(&config))?;
+        let extended = text.config.extend_context(config.model.longer_context());
+        extended.map_err(model_error(&config))?;
         teacher::check(&config, &text)?;
         if !earlier.has_teacher_of(&config) {
             teacher::check_added_tokens(&config, &text)?;
@@ -291,7 +322,13 @@ impl Inputs {
 
 /// Fails if a resumed run has other weights. The learner would refuse them too, but by then the
 /// run's `config.toml` would name them.
-pub(crate) fn check_weights(config: &RunConfig, recorded: &str) -> Result<(), ChangedModel> {
+pub(crate) fn check_weights(
+    config: &RunConfig,
+    earlier: &EarlierStart,
+) -> Result<(), ChangedModel> {
+    let Some(recorded) = &earlier.model_digest else {
+        return Ok(());
+    };
     let Some(found) = local_model_digest(&config.model.source).filter(|found| found != recorded)
     else {
         return Ok(());
@@ -300,5 +337,27 @@ pub(crate) fn check_weights(config: &RunConfig, recorded: &str) -> Result<(), Ch
         name: config.model.source.clone(),
         found,
         recorded: recorded.to_owned(),
+        edits: edited_fields(config, earlier),
     })
+}
+
+fn edited_fields(config: &RunConfig, earlier: &EarlierStart) -> Vec<SettingChange> {
+    let was = earlier.origin.as_ref().map(|origin| &origin.model_config);
+    let Some(was) = was.filter(|was| !was.is_empty()) else {
+        return Vec::new();
+    };
+    let is = local_model_config(&config.model.source);
+    let text = |value: Option<&Value>| value.map_or("unset".to_owned(), Value::to_string);
+
+    let mut edits = Vec::new();
+    for key in BTreeSet::from_iter(was.keys().chain(is.keys())) {
+        if was.get(key) != is.get(key) {
+            edits.push(SettingChange {
+                key: key.clone(),
+                was: text(was.get(key)),
+                is: text(is.get(key)),
+            });
+        }
+    }
+    edits
 }

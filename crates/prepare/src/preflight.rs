@@ -146,9 +146,7 @@ pub fn preflight(config: RunConfig) -> Result<Preflight, PrepareError> {
     describe_data(&config, &data, drop)?;
     check_sequences(&config, &text, &data, SequenceUse::Training)?;
     record.check_resumed_inputs(&run_dir)?;
-    if let Some(recorded) = &earlier.model_digest {
-        check_weights(&config, recorded)?;
-    }
+    check_weights(&config, &earlier)?;
 
     let mut changed_inputs = Vec::new();
     if let Some(journal) = trained_journal(&config)? {

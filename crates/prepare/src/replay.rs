@@ -21,6 +21,7 @@ pub enum MissingInput {
     Examples,
     Teacher,
     Seed,
+    Context,
 }
 
 impl fmt::Display for MissingInput {
@@ -29,6 +30,7 @@ impl fmt::Display for MissingInput {
             Self::Examples => "the examples that were trained on",
             Self::Teacher => "the teacher of that time",
             Self::Seed => "the run.seed of the initial adapter",
+            Self::Context => "the model.context_length and model.rope_scaling of that time",
         })
     }
 }

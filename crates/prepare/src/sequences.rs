@@ -32,11 +32,13 @@ pub enum SequenceError {
         "constrained decoding doesn't work with this model's tokenizer; remove the constraint from the config"
     )]
     CannotConstrain(#[source] ModelError),
-    #[error("environment.max_tokens: is more than the model's context of {context} tokens")]
+    #[error(
+        "environment.max_tokens: is more than the model's context of {context} tokens; lower it, or raise model.context_length"
+    )]
     EpisodeTooLong { context: usize },
     #[error(
         "{key}: a prompt and a completion of {completion} tokens exceed the model's context of {context} \
-         tokens; lower this value"
+         tokens; lower this value, or raise model.context_length"
     )]
     CompletionTooLong {
         key: &'static str,
@@ -46,7 +48,7 @@ pub enum SequenceError {
     #[error(
         "{key}: the longest prompt ({prompt} tokens) and a completion of {completion} tokens exceed the \
          model's context of {context} tokens; lower this value, or skip long prompts with \
-         data.max_prompt_tokens"
+         data.max_prompt_tokens, or raise model.context_length"
     )]
     SequenceTooLong {
         key: &'static str,

@@ -99,9 +99,7 @@ impl StartOptions {
             return Ok(inputs);
         }
 
-        if let Some(recorded) = &earlier.model_digest {
-            check_weights(&inputs.config, recorded)?;
-        }
+        check_weights(&inputs.config, earlier)?;
         given_adapters::check(&inputs.config, &inputs.text.config, earlier)?;
         given_adapters::announce(&inputs.config, earlier, note);
         Ok(inputs)

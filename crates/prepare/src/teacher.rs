@@ -98,7 +98,12 @@ pub(crate) fn check_context(
         return Ok(());
     }
     let context = match &config.teacher.source {
-        Some(source) => open(source)?.config.max_positions,
+        Some(source) => {
+            let mut teacher = open(source)?.config;
+            let extended = teacher.extend_context(config.model.longer_context());
+            extended.map_err(TeacherError::Model)?;
+            teacher.max_positions
+        }
         None => text.config.max_positions,
     };
     let tokens = tokens.max(longest_with_fields(config, text, data, longest, context));

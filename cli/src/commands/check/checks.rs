@@ -85,7 +85,10 @@ fn setting_warnings(config: &RunConfig) -> Vec<String> {
 
 fn open_model(config: &RunConfig) -> Result<TextModel, PrepareError> {
     let source = config.model.source.parse().map_err(model_error(config))?;
-    tina_model::open_text(&source).map_err(model_error(config))
+    let mut text = tina_model::open_text(&source).map_err(model_error(config))?;
+    let extended = text.config.extend_context(config.model.longer_context());
+    extended.map_err(model_error(config))?;
+    Ok(text)
 }
 
 /// Warns of a chat template or reasoning format that doesn't fit the model.

@@ -48,6 +48,11 @@ pub(super) fn of_evaluation(
                 "The adapter {name} was trained with {settings}, and is evaluated with other prompts."
             ));
         }
+        if let Some(settings) = adapter.missing_context(&subject.config) {
+            found.push(format!(
+                "The adapter {name} was trained with {settings}, and is evaluated without them."
+            ));
+        }
     }
 
     let run = subject.run.as_ref();

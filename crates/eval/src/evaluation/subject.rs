@@ -47,7 +47,7 @@ impl Subject {
         let evaluated_run = if is_of_run { run.as_ref() } else { None };
 
         let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
-        let (text, model_digest) = if options.launch {
+        let (mut text, model_digest) = if options.launch {
             let model = match evaluated_run {
                 Some(run) => run.open_model(note)?.model,
                 None => tina_model::open(&source).map_err(model_error(&config))?,
@@ -60,6 +60,8 @@ impl Subject {
             };
             (text, None)
         };
+        let extended = text.config.extend_context(config.model.longer_context());
+        extended.map_err(model_error(&config))?;
         let required = evaluated_run.map(Run::required_model_digest).transpose()?;
         Ok(Self {
             required_model_digest: required.flatten(),

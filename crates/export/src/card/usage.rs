@@ -66,6 +66,14 @@ impl ModelCard<'_> {
             );
         }
 
+        if let Some(context) = self.config.model.longer_context() {
+            remarks.push(format!(
+                "It was trained with `model.context_length = {}` and `model.rope_scaling = {:?}`.",
+                context.tokens,
+                context.scaling.as_str()
+            ));
+        }
+
         if self.is_of_training() {
             remarks.push(self.sampling_remark());
         }
@@ -154,7 +162,7 @@ impl ModelCard<'_> {
         );
 
         if self.form == ExportKind::Adapter {
-            if self.repository().is_none() {
+            if self.base_on_hub().is_none() {
                 text = format!(
                     "Export the base model to a folder first: `tina export {}@base --out base`. llama.cpp's \
                      `convert_lora_to_gguf.py` reads it with `--base base`.\n\n",
@@ -165,7 +173,7 @@ impl ModelCard<'_> {
             lines.extend(load(
                 self.auto_class,
                 &json!(self.base()),
-                self.revision().as_deref(),
+                self.base_on_hub().and(self.revision()).as_deref(),
             ));
             lines.push(format!("model = PeftModel.from_pretrained(model, {place})"));
             if self.has_template {
@@ -220,7 +228,15 @@ impl ModelCard<'_> {
 
     /// Returns the base model's name. Other programs can load it by name only if it is on the Hub.
     fn base(&self) -> String {
-        self.repository().unwrap_or_else(|| "base".to_owned())
+        self.base_on_hub().unwrap_or_else(|| "base".to_owned())
+    }
+
+    /// The Hub's copy lacks a longer context, which an export of the base model has.
+    fn base_on_hub(&self) -> Option<String> {
+        if self.config.model.context_length.is_some() {
+            return None;
+        }
+        self.repository()
     }
 
     fn vllm(&self) -> String {
@@ -230,7 +246,7 @@ impl ModelCard<'_> {
             "vllm serve {} --enable-lora --max-lora-rank {rank} --lora-modules {name}={name} --generation-config vllm",
             self.base()
         );
-        if let Some(revision) = self.revision() {
+        if let Some(revision) = self.base_on_hub().and(self.revision()) {
             command += &format!(" --revision {revision}");
         }
         if self.has_template {

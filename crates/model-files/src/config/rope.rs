@@ -54,6 +54,11 @@ pub enum RopeScaling {
     },
 }
 
+/// YaRN's `mscale`, the scale of the cosines and sines for a context that is extended by `factor`.
+pub(crate) fn yarn_scale(factor: f32, multiplier: f32) -> f32 {
+    0.1 * multiplier * factor.max(1.0).ln() + 1.0
+}
+
 /// The RoPE parameters that a group of layers shares.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RopeVariant {

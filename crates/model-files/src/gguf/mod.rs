@@ -15,6 +15,7 @@ use crate::{
     chat::{TemplateDialect, named::NamedTemplates},
     config::{
         Activation, Architecture, ModelConfig, Multipliers, QueryScaling, Recurrent, RopeScaling,
+        yarn_scale,
     },
     error::{Result, unsupported},
     kernels::delta_net::DeltaHeads,
@@ -349,11 +350,6 @@ fn rope_factors(gguf: &GgufFile, info: &TensorInfo, frequencies: usize) -> Resul
         )));
     }
     Ok(RopeScaling::Factors { factors })
-}
-
-/// YaRN's `mscale`, the scale of the cosines and sines for a context that is extended by `factor`.
-fn yarn_scale(factor: f32, multiplier: f32) -> f32 {
-    0.1 * multiplier * factor.max(1.0).ln() + 1.0
 }
 
 /// Computes the `rope.scaling.yarn_log_multiplier` that yields `attention_factor`. 0 selects YaRN's

@@ -36,7 +36,7 @@ type Metadata = BTreeMap<String, Value>;
 type Tensors = BTreeMap<String, QTensor>;
 
 /// Writes a model that was loaded from a GGUF file. Unchanged tensors are copied byte for byte, and
-/// so is the metadata, except for the chat template and the sampling defaults.
+/// so is the metadata, except for the chat template, the sampling defaults and a longer context.
 pub fn rewrite(
     path: &Path,
     source: &Path,
@@ -51,6 +51,12 @@ pub fn rewrite(
     let mut metadata: Metadata = gguf.metadata.clone().into_iter().collect();
     // Tensors are written with the format's default alignment.
     metadata.remove(ALIGNMENT);
+    if text.config.max_positions > super::config(&gguf)?.max_positions {
+        let name = gguf.need_string("general.architecture")?;
+        let length = size(text.config.max_positions);
+        metadata.insert(format!("{name}.context_length"), length);
+        rope(&text.config, name, &mut metadata)?;
+    }
     let mut changed = named_tensors(&text.config)?;
     changed.retain(|_, tensor| tensor.parts.iter().any(|(part, _)| is_changed(part)));
     let mut tensors = Tensors::new();

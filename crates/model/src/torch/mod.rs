@@ -122,6 +122,7 @@ pub(crate) fn load(
         "device": hardware.to_string(),
         "dtype": options.dtype.as_str(),
         "threads": threads,
+        "config": tina_model_files::hf_folder::extended_config(folder, config)?,
     });
     let LoadReply { loaded, warnings } = process.call("load", &arguments, &[])?.parse()?;
     tracing::info!(

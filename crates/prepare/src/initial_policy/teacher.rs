@@ -32,6 +32,8 @@ impl TeacherPolicy {
                 .parse()
                 .and_then(|source| tina_model::open_text(&source));
             text = opened.map_err(TeacherError::Model)?;
+            let extended = text.config.extend_context(run.model.longer_context());
+            extended.map_err(TeacherError::Model)?;
             // In training, the teacher gets the student's prompts.
             text.set_chat(student.chat.clone());
             config.model.source = source;

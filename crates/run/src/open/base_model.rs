@@ -26,11 +26,13 @@ pub struct BaseModel {
 }
 
 impl Run {
-    /// Opens the base model with the run's stop tokens. [`Run::install_chat_template`] or a
+    /// Opens the base model with the run's stop tokens and context. [`Run::install_chat_template`] or a
     /// [`PromptRenderer`] for [`Run::config`] completes the prompt format.
     pub fn open_model(&self, note: &ProgressCallback<'_>) -> Result<BaseModel, RunError> {
         let mut model =
             tina_model_files::open_in_dialect(&self.model_source()?, self.template_dialect())?;
+        let context = self.config.model.longer_context();
+        model.text.config.extend_context(context)?;
         let difference = weights_difference(&model, self.model_digest()?.as_deref())
             .or(self.restore_tokens(&mut model.text));
         self.check_chat_template(&model.text)?;
@@ -44,6 +46,8 @@ impl Run {
     pub fn open_text(&self, note: &ProgressCallback<'_>) -> Result<TextModel, RunError> {
         let mut text =
             tina_model_files::open_text_in_dialect(&self.model_source()?, self.template_dialect())?;
+        text.config
+            .extend_context(self.config.model.longer_context())?;
         self.check(self.restore_tokens(&mut text), note)?;
         self.check_chat_template(&text)?;
         Ok(text)
@@ -163,7 +167,7 @@ impl ModelChoice<'_> {
         })
     }
 
-    /// Gives `text` as much of the prompt format of training as the adapter's folder can provide.
+    /// Gives `text` as much of the prompt format and the context of training as the adapter's folder can provide.
     pub fn apply_prompt_format(
         &self,
         text: &mut TextModel,
@@ -172,6 +176,7 @@ impl ModelChoice<'_> {
         let Some(provenance) = Provenance::find(self.trained)? else {
             return adapter_template::install(self.trained, text, note);
         };
+        text.config.extend_context(provenance.longer_context)?;
         self.check_prompt_format(&provenance, text, note);
         Ok(())
     }

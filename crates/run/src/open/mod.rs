@@ -32,7 +32,9 @@ pub use self::{
     base_model::{BaseModel, ModelChoice},
     config::{check_config, follow_moved_run, load_stored_config, owning_run, parse_config},
     hub_commits::HubCommits,
-    origin::{ChangedInput, Origin, RunRecord, chat_template, local_model_digest},
+    origin::{
+        ChangedInput, Origin, RunRecord, chat_template, local_model_config, local_model_digest,
+    },
     reference::{announce_adapter_path, describe_step, find_step, locate_run, run_folder},
 };
 use crate::{

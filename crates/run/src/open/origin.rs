@@ -4,9 +4,10 @@
 use std::{fmt, path::Path, sync::Arc};
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use tina_config::RunConfig;
 use tina_data::{Dataset, prompts_to_json, read_chat_template};
-use tina_model_files::{ChatTemplate, ModelSource, TemplateDialect, TextModel};
+use tina_model_files::{ChatTemplate, ModelSource, TemplateDialect, TextModel, hf_folder};
 use tina_reply::{ReplyFormat, Vocabulary};
 
 use crate::{
@@ -26,6 +27,9 @@ pub struct Origin {
     pub chat_template: Option<String>,
     /// Earlier releases recorded none.
     pub(crate) template_dialect: Option<TemplateDialect>,
+    /// The base model's `config.json`, with which an error can name an edited field.
+    #[serde(default)]
+    pub model_config: Map<String, Value>,
     pub tokenizer_digest: String,
     pub(crate) special_tokens: Vec<(String, String)>,
     pub(crate) stop_token_ids: Vec<u32>,
@@ -102,6 +106,14 @@ pub fn local_model_digest(source: &str) -> Option<String> {
     Some(tina_model_files::open(&source).ok()?.digest)
 }
 
+/// Returns the fields of `config.json`, if the model is a local folder.
+pub fn local_model_config(source: &str) -> Map<String, Value> {
+    match source.parse() {
+        Ok(ModelSource::Folder(folder)) => hf_folder::read_config(&folder).unwrap_or_default(),
+        _ => Map::new(),
+    }
+}
+
 fn teacher_digests(config: &RunConfig, adapter: Option<&TeacherAdapter>) -> [Option<String>; 2] {
     let source = config.teacher.source.as_deref();
     [
@@ -164,6 +176,7 @@ impl RunRecord {
             hub_commits,
             chat_template: chat_template(config, own_template, text)?,
             template_dialect: Some(text.dialect),
+            model_config: local_model_config(&config.model.source),
             tokenizer_digest: text.tokenizer.digest(),
             special_tokens: text.special_tokens.clone(),
             stop_token_ids: text.stop_token_ids.clone(),
@@ -265,7 +278,23 @@ impl RunRecord {
     pub fn template_warnings(&self, config: &RunConfig) -> Vec<String> {
         let mut warnings = self.fit_warnings.clone();
         warnings.extend(self.initial_template_warning(config));
+        warnings.extend(self.initial_context_warning(config));
         warnings
+    }
+
+    fn initial_context_warning(&self, config: &RunConfig) -> Option<String> {
+        if self.earlier.is_some() {
+            return None;
+        }
+        let settings = self
+            .origin
+            .initial_adapter
+            .as_ref()?
+            .missing_context(config)?;
+        Some(format!(
+            "The adapter of lora.init_from was trained with {settings}. To give it the same model, set these \
+             keys."
+        ))
     }
 
     /// Returns a warning if a new run starts from an adapter that was trained with another template.

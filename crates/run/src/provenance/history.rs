@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use tina_model_files::LongerContext;
+
 use super::{PromptHash, PromptSet, Provenance};
 
 #[derive(Debug, Default)]
@@ -11,6 +13,7 @@ pub struct TrainingHistory {
     pub tokenizer_digest: Option<String>,
     pub chat_template_sha256: Option<String>,
     pub prompt_settings: BTreeMap<String, String>,
+    pub longer_context: Option<LongerContext>,
     /// The prompts that the adapter of `lora.init_from` was trained on.
     pub inherited: PromptSet,
     /// A step that is repeated after a rollback replaces its entry.
@@ -27,6 +30,7 @@ impl TrainingHistory {
             tokenizer_digest: self.tokenizer_digest.clone(),
             chat_template_sha256: self.chat_template_sha256.clone(),
             prompt_settings: self.prompt_settings.clone(),
+            longer_context: self.longer_context,
             prompts: self.inherited.iter().chain(own).collect(),
         }
     }

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 use serde::{Deserialize, Serialize};
 use tina_base::digest::{Digest, hex, sha256};
 use tina_config::RunConfig;
-use tina_model_files::ADAPTER_WEIGHTS;
+use tina_model_files::{ADAPTER_WEIGHTS, LongerContext};
 
 pub use self::{
     history::TrainingHistory,
@@ -41,6 +41,8 @@ pub struct Provenance {
     /// The config keys that put text around each question, with their values. See [`prompt_settings`].
     #[serde(default)]
     pub prompt_settings: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub longer_context: Option<LongerContext>,
     /// These include the prompts of the adapter that the run started from.
     pub prompts: PromptSet,
 }
@@ -83,6 +85,18 @@ impl Provenance {
             .map(|(key, value)| format!("{key} = {value:.200?}"))
             .collect();
         (!missing.is_empty()).then(|| missing.join(" and "))
+    }
+
+    /// Returns the settings of training's longer context, if `config` has none.
+    pub fn missing_context(&self, config: &RunConfig) -> Option<String> {
+        if config.model.context_length.is_some() {
+            return None;
+        }
+        let LongerContext { tokens, scaling } = self.longer_context?;
+        Some(format!(
+            "model.context_length = {tokens} and model.rope_scaling = {:?}",
+            scaling.as_str()
+        ))
     }
 
     /// Returns what is known about the adapter in `folder`, or `None` if Tina didn't train it.
@@ -143,6 +157,7 @@ mod tests {
             tokenizer_digest: None,
             chat_template_sha256: None,
             prompt_settings: BTreeMap::new(),
+            longer_context: None,
             prompts: ["1 + 1", "2 + 2"]
                 .into_iter()
                 .map(PromptHash::new)

@@ -30,6 +30,7 @@ Result = TypeVar("Result")
 class Calls:
     # `load` sets these.
     folder: str
+    config: dict[str, Any] | None
     device: torch.device
     loaded: dict[str, Any]
     policy: Policy
@@ -75,9 +76,13 @@ class Calls:
     def set_threads(self, threads: int) -> None:
         torch.set_num_threads(threads)
 
-    def load(self, folder: str, device: str, dtype: str, threads: int) -> dict[str, Any]:
+    def load(
+        self, folder: str, device: str, dtype: str, threads: int, config: dict[str, Any] | None = None
+    ) -> dict[str, Any]:
+        """`config` replaces the content of the folder's `config.json`."""
         self.set_threads(threads)
         self.folder = folder
+        self.config = config
         self.device = devices.open_device(device)
         with contextlib.suppress(Overflow):
             self._load(devices.choose_dtype(self.device, dtype))
@@ -87,7 +92,7 @@ class Calls:
         return {**self.loaded, "warnings": self.take_warnings()}
 
     def _load(self, dtype: str) -> None:
-        self.policy = Policy(loading.load_model(self.folder, self.device, dtype), self.device)
+        self.policy = Policy(loading.load_model(self.folder, self.device, dtype, self.config), self.device)
         self.abilities = probe(self.policy)
         self.policy.score_bytes = saved_score_bytes(self.policy, self.abilities.max_packed)
         progress.watch(self.policy, self.report_progress)

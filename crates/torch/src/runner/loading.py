@@ -1,5 +1,6 @@
 """Loads a model with transformers, and finds the layers that LoRA can adapt."""
 
+import copy
 import functools
 import os
 from typing import Any
@@ -51,12 +52,15 @@ def auto_class(config: Any) -> Any:
     raise unsupported(config, "transformers has no causal language model of this type")
 
 
-def load_model(folder: str, device: torch.device, dtype: str) -> Any:
+def load_model(folder: str, device: torch.device, dtype: str, edited_config: dict[str, Any] | None = None) -> Any:
     config = read_config(folder)
     # The GPU kernels for MXFP4, in which gpt-oss is published, have no backward pass.
     quantization = getattr(config, "quantization_config", None)
     is_mxfp4 = isinstance(quantization, dict) and quantization.get("quant_method") == "mxfp4"
-    options = {"quantization_config": transformers.Mxfp4Config(dequantize=True)} if is_mxfp4 else {}
+    options: dict[str, Any] = {"quantization_config": transformers.Mxfp4Config(dequantize=True)} if is_mxfp4 else {}
+    if edited_config is not None:
+        # transformers changes the nested dictionaries, and a model that overflows is loaded again.
+        options["config"] = type(config).from_dict(copy.deepcopy(edited_config))
 
     model, report = auto_class(config).from_pretrained(
         folder,

@@ -61,7 +61,9 @@ pub(in crate::commands::doctor) fn check_one(
 }
 
 fn check(device: DeviceName, config: &RunConfig) -> Result<Vec<Finding>, ModelError> {
-    let model = tina_model::open(&config.model.source.parse()?)?;
+    let mut model = tina_model::open(&config.model.source.parse()?)?;
+    let context = config.model.longer_context();
+    model.text.config.extend_context(context)?;
     let dtype = config.model.dtype;
     let resolved = Device::resolve(device, &BackendNeeds::new(&model, dtype))?;
     let options = LoadOptions {

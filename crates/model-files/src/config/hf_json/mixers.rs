@@ -10,7 +10,7 @@ use crate::{
 };
 
 // The kinds of layers in `layer_types`.
-const FULL: &str = "full_attention";
+pub(super) const FULL: &str = "full_attention";
 const SLIDING: &str = "sliding_attention";
 const DELTA_NET: &str = "linear_attention";
 const CONVOLUTION: &str = "conv";

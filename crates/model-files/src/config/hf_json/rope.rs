@@ -1,11 +1,11 @@
 //! The keys of `config.json` that configure rotary position embeddings (RoPE).
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use super::number;
+use super::{mixers::FULL, number};
 use crate::{
-    config::{ModelConfig, QueryScaling, RopeScaling, bad, positive},
+    config::{ModelConfig, QueryScaling, RopeScaling, bad, positive, yarn_scale},
     error::{Result, unsupported},
 };
 
@@ -93,13 +93,7 @@ impl Rope {
             return unsupported("rope_scaling.truncate = false");
         }
         let factor = need("factor", self.factor)?;
-        let mscale = |by: f32| {
-            if factor <= 1.0 {
-                1.0
-            } else {
-                0.1 * by * factor.ln() + 1.0
-            }
-        };
+        let mscale = |by: f32| yarn_scale(factor, by);
         let default = match (self.mscale, self.mscale_all_dim) {
             (Some(a), Some(b)) if a != 0.0 && b != 0.0 => mscale(a) / mscale(b),
             _ => mscale(1.0),
@@ -138,6 +132,36 @@ fn need(key: &str, value: Option<f32>) -> Result<f32> {
     match value {
         Some(value) => positive(&format!("rope_scaling.{key}"), value),
         None => bad(format!("rope_scaling has no {key}")),
+    }
+}
+
+impl ModelConfig {
+    /// Writes what [`ModelConfig::extend_context`] changes into the model's `config.json`.
+    pub(crate) fn write_context(&self, file: &mut Map<String, Value>) -> Result<()> {
+        if let Some(Value::Object(inner)) = file.get_mut("text_config") {
+            return self.write_context(inner);
+        }
+        file.insert("max_position_embeddings".into(), self.max_positions.into());
+        if !matches!(self.rope_scaling, RopeScaling::Yarn { .. }) {
+            return Ok(());
+        }
+
+        // transformers lets `rope_scaling` replace all of `rope_parameters`, so only one may remain.
+        let mut key = "rope_scaling";
+        if file.get("rope_parameters").is_some_and(Value::is_object) {
+            file.remove(key);
+            key = "rope_parameters";
+        }
+        let mut parameters = file.entry(key).or_insert(Value::Null);
+        if parameters.get(FULL).is_some() {
+            parameters = &mut parameters[FULL];
+        }
+        for (name, value) in write(self)?.as_object().into_iter().flatten() {
+            if !value.is_null() {
+                parameters[name] = value.clone();
+            }
+        }
+        Ok(())
     }
 }
 
