@@ -4,6 +4,7 @@ mod advantage_function;
 mod advice;
 mod distillation;
 mod distillation_top_k;
+mod end_tokens;
 mod exploration;
 mod metrics;
 mod pass_rates;

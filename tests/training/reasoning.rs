@@ -3,7 +3,7 @@
 mod agreement;
 mod formats;
 mod runs;
-mod scripted;
+pub(super) mod scripted;
 mod suites;
 mod targets;
 

@@ -261,6 +261,7 @@ mod tests {
             dialect: tina_model::TemplateDialect::Transformers,
             special_tokens: Vec::new(),
             stop_token_ids: Vec::new(),
+            end_token: None,
         }
     }
 

@@ -7,7 +7,7 @@ use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt};
 use tina_model::TextModel;
 use tina_prepare::{
-    EarlierStart, Inputs, LocalDevices, fill_unset,
+    DownloadScope, EarlierStart, Inputs, LocalDevices, fill_unset,
     initial_policy::{
         InitialAdapter, InitialPolicy, Measurement, ROUND, TRIAL_EXAMPLES, TeacherPolicy,
         trial_measurement,
@@ -55,7 +55,7 @@ impl TrialInputs {
         }
 
         let note = notes_to(events);
-        let load = move || Inputs::load(config, EarlierStart::default(), note);
+        let load = move || Inputs::load(config, EarlierStart::default(), DownloadScope::Text, note);
         let Inputs {
             mut config,
             text,

@@ -18,7 +18,7 @@ const TEXTS: &str = "name reward function language device rank_devices model_nam
     question_field question_fields answer_field answer_fields reasoning_field context_fields \
     constraint_field signature_from solution_field tests_field filter \
     prompt_template answer_template system_prompt chat_template_kwargs criteria \
-    stop choices regex after pattern target_pattern ground_truth_after";
+    stop end_token choices regex after pattern target_pattern ground_truth_after";
 /// These keys name files, folders or repositories.
 const LOCATIONS: &str = "source sources held_out_source init_from adapter chat_template tools schema \
     path advantage_path interpreter suites";

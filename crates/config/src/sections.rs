@@ -436,6 +436,10 @@ section! {
         #[unit = "token ids"]
         #[check = stop_tokens]
         stop_token_ids: Vec<u32> = Vec::new();
+        /// The special token with which SFT and distillation teach the model to end a reply, such as
+        /// `<|endoftext|>`. It also ends a completion. Unset: the chat template's, unless the model was never
+        /// trained on that; then one that it knows (docs/sft.md).
+        end_token: Option<String> = None;
         /// Constrained decoding: every completion is one of these strings, such as `["yes", "no"]`.
         /// A reasoning model's thinking is not constrained.
         #[change = Fork(Samples, Evaluations, PassRates)]

@@ -37,6 +37,7 @@ pub(crate) fn model() -> TextModel {
         dialect: tina_model_files::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: Vec::new(),
+        end_token: None,
     }
 }
 

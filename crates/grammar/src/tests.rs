@@ -48,6 +48,7 @@ fn model() -> TextModel {
         dialect: tina_model_files::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: vec![END],
+        end_token: None,
     }
 }
 

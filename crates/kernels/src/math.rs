@@ -137,6 +137,19 @@ dispatch!(
 );
 
 dispatch!(
+    /// Writes the squared Euclidean distance from `x` of each row, which has the length of `x`.
+    pub fn squared_distances(x: &[f32], rows: &[f32], out: &mut [f32]) {
+        let mut difference = vec![0f32; x.len()];
+        for (row, out) in rows.chunks(x.len()).zip(out) {
+            for ((difference, a), b) in difference.iter_mut().zip(row).zip(x) {
+                *difference = a - b;
+            }
+            *out = dot(&difference, &difference);
+        }
+    }
+);
+
+dispatch!(
     pub fn add(x: &[f32], y: &mut [f32]) {
         for (y, x) in y.iter_mut().zip(x) {
             *y += x;

@@ -8,6 +8,7 @@
 //! - [`Tokenizer`] and [`ChatTemplate`] convert between messages, text and tokens.
 //! - [`weights`] loads tensors by name. [`gguf`] reads and writes llama.cpp's format, and
 //!   [`hf_folder`] writes a folder for `transformers`.
+//! - [`TokenRows`] measures whether a model was trained on a token.
 //! - [`LoraConfig`] has the hyperparameters of a LoRA adapter, and [`GpuWorkload`] describes what a
 //!   run places on a GPU.
 
@@ -25,6 +26,7 @@ pub mod source;
 mod stored_as;
 pub mod tensors;
 mod tokenizer;
+mod untrained;
 pub mod weights;
 mod workload;
 
@@ -42,4 +44,5 @@ pub use source::{
 };
 pub use stored_as::{ExportDtype, rounded};
 pub use tokenizer::{TextStream, Tokenizer, WordEncoder};
+pub use untrained::{TokenMatrix, TokenRows};
 pub use workload::{BatchSizes, GpuWorkload, MICRO_BATCH_TOKENS, TrainingSizes};

@@ -130,6 +130,8 @@ pub struct TextModel {
     pub special_tokens: Vec<(String, String)>,
     /// The ids of the tokens that end a completion, sorted.
     pub stop_token_ids: Vec<u32>,
+    /// The stop token with which a run ends replies, in place of the chat template's.
+    pub end_token: Option<u32>,
 }
 
 /// An opened model. Its weights are memory-mapped but not yet loaded.
@@ -310,6 +312,20 @@ impl TextModel {
         }
         self.tokenizer.set_reply_format(format);
         self.chat = chat;
+    }
+
+    /// Sets [`TextModel::end_token`], which also becomes a stop token.
+    pub fn set_end_token(&mut self, token: &str) -> Result<()> {
+        let mut added = self.tokenizer.added_tokens().into_iter();
+        let id = self.tokenizer.special(token);
+        if id.is_none() || !added.any(|(_, text)| text == token) {
+            return Err(ModelError::Tokenizer(format!(
+                "`{token}` isn't one of the model's special tokens; for other text, use sampling.stop"
+            )));
+        }
+        self.end_token = id;
+        self.end_at(token);
+        Ok(())
     }
 
     /// If the text begins with a special token, adds that token to the stop tokens.

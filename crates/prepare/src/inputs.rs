@@ -1,4 +1,4 @@
-//! Loads what a run is made from, except the weights: the tokenizer, the chat template and the
+//! Loads what a run is made from, without loading the model: the tokenizer, the chat template and the
 //! dataset. A resumed run gets them from the commits on the Hub that it started with, or from
 //! others with the same files.
 
@@ -17,13 +17,17 @@ use tina_run::{
     folder::{ADAPTERS, EXAMPLES_FILE},
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
-    open::{HubCommits, Origin, RunRecord, local_model_config, local_model_digest},
+    open::{HubCommits, Origin, RunRecord, chat_template, local_model_config, local_model_digest},
     settings_history::{SettingsHistory, Stage, StageDigests},
     status::best_kept_step,
     teacher_adapter::{TeacherAdapter, copy_for_resume},
 };
 
-use crate::{PrepareError, model_error, teacher};
+use crate::{
+    DownloadScope, PrepareError,
+    end_token::{TemplateTokens, teaches_ending},
+    model_error, teacher,
+};
 
 /// A resumed run's base model is not the one that it was trained on. The fields `found` and
 /// `recorded` are digests.
@@ -182,6 +186,32 @@ impl EarlierStart {
             || (self.origin.as_ref()).is_some_and(|origin| origin.fills_teacher_prompt)
     }
 
+    /// Returns the default of `sampling.end_token`. A run keeps its own, and so does a fork, unless it has
+    /// another chat template, or is the first to train towards an end token.
+    fn end_token(
+        &self,
+        config: &RunConfig,
+        base: &TextModel,
+        tokens: &TemplateTokens,
+    ) -> Result<Option<String>, PrepareError> {
+        // A script has written its own targets.
+        if config.data.tokenized {
+            return Ok(None);
+        }
+        let Some(latest) = self.settings.latest() else {
+            return Ok(tokens.replacement());
+        };
+        if self.is_of_parent {
+            let template = chat_template(config, base.chat.as_ref(), base)?;
+            let has_other_template =
+                (self.origin.as_ref()).is_some_and(|origin| origin.chat_template != template);
+            if has_other_template || !teaches_ending(latest) {
+                return Ok(tokens.replacement());
+            }
+        }
+        Ok(latest.sampling.end_token.clone())
+    }
+
     fn template_dialect(&self) -> TemplateDialect {
         match self.dataset_digest {
             Some(_) => Origin::template_dialect(self.origin.as_ref()),
@@ -256,10 +286,12 @@ impl Inputs {
         }
     }
 
-    /// This function blocks.
+    /// `download` says whether weights on the Hub are downloaded to check the model's end token. This
+    /// function blocks.
     pub fn load(
         mut config: RunConfig,
         earlier: EarlierStart,
+        download: DownloadScope,
         note: impl Fn(String) + Sync,
     ) -> Result<Self, PrepareError> {
         let commits = earlier.hub_commits(&config)?;
@@ -270,6 +302,10 @@ impl Inputs {
             .map_err(model_error(&config))?;
         let extended = text.config.extend_context(config.model.longer_context());
         extended.map_err(model_error(&config))?;
+        let tokens = TemplateTokens::measure(&config, &source, &text, download)?;
+        if config.sampling.end_token.is_none() {
+            config.sampling.end_token = earlier.end_token(&config, &text, &tokens)?;
+        }
         teacher::check(&config, &text)?;
         if !earlier.has_teacher_of(&config) {
             teacher::check_added_tokens(&config, &text)?;
@@ -311,6 +347,7 @@ impl Inputs {
             earlier.origin,
         )?;
         record.origin.fills_teacher_prompt = fills_teacher_prompt;
+        record.untrained_tokens_warning = tokens.warning(&config);
         Ok(Self {
             config,
             text,

@@ -13,7 +13,7 @@ use tina_model_files::source::stored_weights;
 use tina_results::statistics::mean;
 
 use crate::{
-    EarlierStart, Inputs, Obstacles, PrepareError, SequenceUse, check_sequences,
+    DownloadScope, EarlierStart, Inputs, Obstacles, PrepareError, SequenceUse, check_sequences,
     derive::max_tokens_without_dataset, describe_data, fill_unset, given_adapters, model_error,
     settle_steps,
 };
@@ -33,6 +33,7 @@ pub struct Inspection {
     pub model: ModelConfig,
     /// This is `None` if an obstacle kept the dataset from being read.
     pub data: Option<Dataset>,
+    pub untrained_tokens_warning: Option<String>,
 }
 
 impl Inspection {
@@ -45,7 +46,7 @@ impl Inspection {
         note: impl Fn(String) + Sync,
     ) -> Result<Self, PrepareError> {
         let earlier = EarlierStart::default();
-        let loaded = Inputs::load(config.clone(), earlier.clone(), note);
+        let loaded = Inputs::load(config.clone(), earlier.clone(), DownloadScope::Text, note);
         let inspection = match obstacles.tolerate(loaded)? {
             Some(inputs) => Self::with_dataset(inputs, obstacles)?,
             None => Self::without_dataset(config.clone(), base.clone(), obstacles)?,
@@ -60,7 +61,7 @@ impl Inspection {
             mut config,
             text,
             data,
-            ..
+            record,
         } = inputs;
         let mut derived = fill_unset(&mut config, &text, &data);
         describe_data(&config, &data, drop)?;
@@ -84,6 +85,7 @@ impl Inspection {
             derived,
             model: text.config,
             data: Some(data),
+            untrained_tokens_warning: record.untrained_tokens_warning,
         })
     }
 
@@ -109,6 +111,7 @@ impl Inspection {
             derived: Vec::new(),
             model: text.config,
             data: None,
+            untrained_tokens_warning: None,
         })
     }
 

@@ -10,6 +10,7 @@
 //! - `inputs` loads the tokenizer and the dataset, `describe` tells the user about them, and `sft` chooses
 //!   the examples of SFT steps. `teacher` and `given_adapters` validate the other models and adapters
 //!   that a config names, and `sequences` checks its lengths and constraints against the model.
+//!   `end_token` finds the chat template's tokens that the model was never trained on.
 //! - [`initial_policy`] finds the stored results of the policy that the run starts from.
 //! - [`fork`] checks a run that starts from a step of another, and [`replay`] that the steps since its
 //!   checkpoint can be trained again. `history` continues the record of a run's settings, and
@@ -19,6 +20,7 @@ mod config_file;
 mod derive;
 mod describe;
 mod devices;
+mod end_token;
 mod error;
 mod exclusive;
 pub mod fork;
@@ -39,6 +41,8 @@ mod start;
 mod stopping;
 mod teacher;
 mod weight_type;
+
+pub use tina_model_files::source::DownloadScope;
 
 pub use self::{
     config_file::{StartFrom, explain_config, load_config, locate_config, resolve_settings},

@@ -19,7 +19,7 @@ use tina_run::{
 use tina_scoring::ProgramSnapshot;
 
 use crate::{
-    LocalDevices, PrepareError, SequenceUse, check_sequences,
+    DownloadScope, LocalDevices, PrepareError, SequenceUse, check_sequences,
     derive::{derive_defaults, settle_steps},
     describe_data, given_adapters,
     initial_policy::{InitialAdapter, InitialPolicy, stored_rates},
@@ -214,7 +214,7 @@ fn earlier_start(config: &RunConfig) -> Result<EarlierStart, PrepareError> {
 
 fn load_inputs(config: RunConfig, earlier: &EarlierStart) -> Result<Inputs, PrepareError> {
     // The run itself shows the notes when it starts.
-    Inputs::load(config, earlier.clone(), drop)
+    Inputs::load(config, earlier.clone(), DownloadScope::Text, drop)
 }
 
 /// Filters `data` by the pass rates that the run has measured. Returns false if it has none for these

@@ -8,7 +8,8 @@ use tina_data::{Dataset, Prompt};
 use tina_run::{journal::PromptRow, settings_history::Stage};
 
 /// These keys decide the targets of an SFT step, or the constraints of each example.
-const OF_EXAMPLES: [&str; 4] = [
+const OF_EXAMPLES: [&str; 5] = [
+    "sampling.end_token",
     "sft.all_turns",
     "sft.solution_field",
     "data.constraint_field",
@@ -123,6 +124,8 @@ fn is_other_teacher(change: &SettingChange, was: &RunConfig, is: &RunConfig) -> 
         "teacher.adapter" => !is_renamed(&was.teacher.adapter, &is.teacher.adapter),
         // A replayed step has its own loss.
         "teacher.top_k" | "teacher.beta" | "teacher.weight" => false,
+        // The teacher's end token counts as this one.
+        "sampling.end_token" => true,
         key => key.starts_with("teacher."),
     }
 }

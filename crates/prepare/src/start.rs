@@ -6,8 +6,9 @@ use tina_run::{StopRequests, folder::RunFolder, fork::ForkSource, journal};
 use tokio::sync::watch;
 
 use crate::{
-    EarlierStart, Fallbacks, Inputs, LocalDevices, PrepareError,
+    DownloadScope, EarlierStart, Fallbacks, Inputs, LocalDevices, PrepareError,
     derive::derive_defaults,
+    end_token::teaches_ending,
     fork::{Fork, Parent, refuse_unless_forkable},
     given_adapters,
     inputs::check_weights,
@@ -93,8 +94,13 @@ impl StartOptions {
         earlier: &EarlierStart,
         note: impl Fn(String) + Sync,
     ) -> Result<Inputs, PrepareError> {
-        let inputs = Inputs::load(self.config.clone(), earlier.clone(), &note)?;
-        // Without local processes, only other machines need the weights.
+        // Without local processes, the weights are only needed to choose an end token.
+        let download = if !self.resume && (self.launch || teaches_ending(&self.config)) {
+            DownloadScope::All
+        } else {
+            DownloadScope::Text
+        };
+        let inputs = Inputs::load(self.config.clone(), earlier.clone(), download, &note)?;
         if !self.launch {
             return Ok(inputs);
         }

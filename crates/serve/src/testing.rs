@@ -65,6 +65,7 @@ pub(crate) fn text_model_with(marks: &[&str]) -> TextModel {
         dialect: tina_model::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: Vec::new(),
+        end_token: None,
     }
 }
 

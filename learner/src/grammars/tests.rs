@@ -32,6 +32,7 @@ fn letters() -> TextModel {
         dialect: tina_model::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: vec![0],
+        end_token: None,
     }
 }
 

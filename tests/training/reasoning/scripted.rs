@@ -9,7 +9,7 @@ use tina_reply::ThinkTags;
 
 use crate::fixtures::Bench;
 
-pub(super) const END: &str = "<|im_end|>";
+pub(crate) const END: &str = "<|im_end|>";
 const WIDTH: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -89,7 +89,7 @@ impl Scripted {
 }
 
 /// Like [`Scripted::write`], for any template. `more` are added tokens, each with whether it is special.
-pub(super) fn write_model(
+pub(crate) fn write_model(
     bench: &Bench,
     template: &str,
     more: &[(&str, bool)],

@@ -46,6 +46,9 @@ impl Checked {
         if let Some(model) = obstacles.tolerate(open_model(&config))? {
             warn_of_format(&config, &model);
             let found = Inspection::new(&config, &model, &mut obstacles, print_note)?;
+            if let Some(warning) = &found.untrained_tokens_warning {
+                eprintln!("warning: {warning}");
+            }
             if is_ready {
                 check_tests(&found, &mut obstacles)?;
             }

@@ -14,7 +14,8 @@ pub struct SftExample {
     /// The number of tokens at the end of the prompt that `tokens` and `masked` repeat, because
     /// earlier assistant messages are targets too.
     pub overlap: usize,
-    /// Earlier replies that need sequences of their own, because the prompt lacks their reasoning.
+    /// Earlier replies that need sequences of their own, because the prompt lacks their reasoning or their
+    /// end token.
     pub separate: Vec<SftSequence>,
 }
 

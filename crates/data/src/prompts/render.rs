@@ -118,7 +118,7 @@ pub(crate) fn chat_template(
 
 impl<'a> PromptRenderer<'a> {
     /// Creates a renderer and installs the configured chat template in `model`. The template's
-    /// end-of-turn token then also ends completions.
+    /// end-of-turn token then also ends completions, and so does `sampling.end_token`.
     pub fn new(config: &RunConfig, model: &'a mut TextModel) -> Result<Self, DataError> {
         let given_template = match &config.data.chat_template {
             _ if !config.data.chat => None,
@@ -126,6 +126,11 @@ impl<'a> PromptRenderer<'a> {
             None => model.chat.as_ref().map(|chat| chat.text().to_owned()),
         };
         model.set_chat(chat_template(config, model)?);
+        if let Some(token) = &config.sampling.end_token {
+            let failed =
+                |error: ModelError| DataError::source("sampling.end_token", error.to_string());
+            model.set_end_token(token).map_err(failed)?;
+        }
         let model: &'a TextModel = model;
         Ok(Self {
             words: WordEncoder::new(&model.tokenizer),

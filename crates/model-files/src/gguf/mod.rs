@@ -81,6 +81,7 @@ fn text(gguf: &GgufFile, dialect: TemplateDialect) -> Result<TextModel> {
         dialect,
         special_tokens: special_tokens(gguf, dialect)?,
         stop_token_ids: stop_token_ids(gguf)?,
+        end_token: None,
     };
     let templates = NamedTemplates {
         default: gguf.string("tokenizer.chat_template")?.map(str::to_owned),

@@ -45,7 +45,8 @@ pub(super) fn metadata(text: &TextModel) -> Result<Vec<(String, Value)>> {
         text.tokenizer.special(token)
     };
     let first = first_token(&text.tokenizer)?;
-    let eos = named("eos_token").or_else(|| text.stop_token_ids.first().copied());
+    let eos = (text.end_token.or_else(|| named("eos_token")))
+        .or_else(|| text.stop_token_ids.first().copied());
     let turn = text.chat.as_ref().and_then(|chat| chat.end_of_turn());
     let turn = turn.and_then(|end| text.tokenizer.special(&end));
     special("bos_token_id", first.or_else(|| named("bos_token")));

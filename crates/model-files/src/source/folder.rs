@@ -135,6 +135,7 @@ pub(super) fn open_text(folder: &Path, dialect: TemplateDialect) -> Result<(Text
         dialect,
         special_tokens: special_tokens(folder, dialect)?,
         stop_token_ids: stop_token_ids(&config, generation.as_deref())?,
+        end_token: None,
     };
     if let Some(saved) = SavedTemplate::in_dialect(folder, dialect)? {
         text.chat = Some(text.compile_template(&saved.text)?);

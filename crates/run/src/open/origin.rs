@@ -147,6 +147,8 @@ impl fmt::Display for ChangedInput {
 pub struct RunRecord {
     pub origin: Origin,
     pub teacher_adapter: Option<Arc<TeacherAdapter>>,
+    /// Names the chat template's tokens that the model was never trained on.
+    pub untrained_tokens_warning: Option<String>,
     earlier: Option<Origin>,
     held_out: String,
     fit_warnings: Vec<String>,
@@ -193,6 +195,7 @@ impl RunRecord {
             fit_warnings: tina_data::model_fit_warnings(config, &base_model).unwrap_or_default(),
             origin,
             teacher_adapter: teacher_adapter.map(Arc::new),
+            untrained_tokens_warning: None,
             earlier,
             held_out: prompts_to_json(&data.held_out(usize::MAX)).map_err(damaged)?,
         })
@@ -277,6 +280,7 @@ impl RunRecord {
     /// Returns the warnings about a prompt format that doesn't fit the model or the initial adapter.
     pub fn template_warnings(&self, config: &RunConfig) -> Vec<String> {
         let mut warnings = self.fit_warnings.clone();
+        warnings.extend(self.untrained_tokens_warning.clone());
         warnings.extend(self.initial_template_warning(config));
         warnings.extend(self.initial_context_warning(config));
         warnings

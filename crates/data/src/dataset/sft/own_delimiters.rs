@@ -57,6 +57,9 @@ pub(super) fn target_tokens(
         }
         None => tokens.extend(model.stop_token_ids.first()),
     }
+    if let (Some(last), Some(end)) = (tokens.last_mut(), model.end_token) {
+        *last = end;
+    }
     Ok(tokens)
 }
 

@@ -110,7 +110,8 @@ impl<'a> ReplyWriter<'a> {
         let mut tokens = self.model.tokenizer.encode(text)?;
         let stops = &self.model.stop_token_ids;
         let after = self.model.tokenizer.encode(&self.delimiters.after)?;
-        let end = after.iter().find(|token| stops.contains(token));
+        let of_template = after.iter().find(|token| stops.contains(token));
+        let end = self.model.end_token.as_ref().or(of_template);
         tokens.extend(end.or(stops.first()));
         Ok(tokens)
     }

@@ -5,7 +5,10 @@ use std::ops::Range;
 use tina_model_files::{ChatMessage, ChatTemplate, Result, TextModel};
 
 use super::ANSWER;
-use crate::{Prompt, conversion::sft_example::SftExample};
+use crate::{
+    Prompt,
+    conversion::sft_example::{SftExample, SftSequence},
+};
 
 /// A placeholder for finding a user's message in a rendered chat template.
 const QUESTION: &str = "@question@";
@@ -44,7 +47,7 @@ fn replies(prompt: &Prompt, header: &str, model: &TextModel) -> Result<Vec<Range
 
 /// Puts the prompt's earlier replies before the targets of `last`, and masks the text between them.
 pub(super) fn with_earlier_replies(
-    last: SftExample,
+    mut last: SftExample,
     prompt: &Prompt,
     header: &str,
     model: &TextModel,
@@ -53,6 +56,21 @@ pub(super) fn with_earlier_replies(
     let Some(first) = replies.first() else {
         return Ok(last);
     };
+    // Later prompts have the template's end token, so a reply that ends otherwise is no part of them.
+    if let Some(end) = model.end_token
+        && replies
+            .iter()
+            .any(|reply| prompt.tokens[reply.end - 1] != end)
+    {
+        for reply in &replies {
+            last.separate.push(SftSequence {
+                prompt: prompt.tokens[..reply.start].to_vec(),
+                target: [&prompt.tokens[reply.start..reply.end - 1], &[end]].concat(),
+            });
+        }
+        return Ok(last);
+    }
+
     let mut example = SftExample::new(Vec::new());
     example.overlap = prompt.tokens.len() - first.start;
     let next_starts = replies.iter().skip(1).map(|reply| reply.start);

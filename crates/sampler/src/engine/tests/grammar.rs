@@ -20,6 +20,7 @@ pub(super) fn letters(decoder: &Decoder) -> TextModel {
         dialect: tina_model::TemplateDialect::Transformers,
         special_tokens: Vec::new(),
         stop_token_ids: vec![5],
+        end_token: None,
     }
 }
 
