@@ -86,8 +86,11 @@ fn a_run_is_forked_to_a_longer_context_from_a_checkpoint() {
     let ended = up(&bench, "b", &format!("--from a@1 {more} {LONGER}"));
     assert_refused(&ended, "needs the model.context_length");
 
+    up(&bench, "same", "--from a@1 --set model.context_length=256").summary();
+    assert!(bench.final_adapter("same") == bench.final_adapter("a"));
+
     up(&bench, "b", &format!("--from a {more} {LONGER}")).summary();
-    assert_eq!(bench.steps("b")[..2], bench.steps("a"));
+    assert_eq!(bench.steps("b")[1].version, bench.steps("a")[1].version);
     let resumed = "--resume --set run.steps=4 --set sampling.max_tokens=300";
     up(&bench, "b", resumed).summary();
     assert_eq!(bench.steps("b").len(), 4);

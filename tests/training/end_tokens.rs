@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use candle_core::{Device, Tensor};
 use serde_json::{Value, json};
 use tina_data::sft_schedule;
 use tina_prepare::{DownloadScope, EarlierStart, Inputs, load_config};
@@ -155,7 +156,9 @@ fn a_base_model_still_stops_after_sft_and_so_does_its_export() {
     }
 
     run(&bench, "export runs/fork --out merged");
-    for model in ["runs/fork", "merged"] {
+    bench.copy("runs/fork/adapters/000002", "adapter");
+    run(&bench, "export adapter --out of-adapter");
+    for model in ["runs/fork", "merged", "adapter", "of-adapter"] {
         let ended = run(&bench, &format!("sample {model} 2+2?"));
         assert_eq!(ended.stdout.trim(), "4", "{model}");
     }
@@ -168,11 +171,14 @@ fn a_run_that_began_with_an_untrained_end_token_keeps_it_until_a_fork_replaces_i
     let weights = bench.path("model/model.safetensors");
     let hidden = bench.path("hidden");
     fs::rename(&weights, &hidden).unwrap();
-    let mut up = bench.coordinator_with("old", &["--set", "sft.steps=3"]);
+    let mut up = bench.coordinator_with("old", &["--set", "sft.steps=3", "--set", "run.steps=3"]);
     up.address();
     fs::rename(&hidden, &weights).unwrap();
     let _roles = ["learner", "worker"].map(|role| bench.join(&mut up, role, 1));
-    up.finish().summary();
+    let began = up.finish();
+    began.summary();
+    let output = began.stdout + &began.stderr;
+    assert!(output.contains("end token can't be checked"), "{output}");
 
     let resumed = run(
         &bench,
@@ -183,17 +189,30 @@ fn a_run_that_began_with_an_untrained_end_token_keeps_it_until_a_fork_replaces_i
         output.contains("--set 'sampling.end_token=<|endoftext|>'"),
         "{output}"
     );
-    let fork = "up run.toml --from runs/old@2 --set run.name=new --set run.steps=3";
+    let fork = "up run.toml --from runs/old --set run.steps=4 --set sft.steps=4 --set run.name";
+    run(&bench, &format!("{fork}=kept"));
     run(
         &bench,
-        &format!("{fork} --set sampling.end_token=<|endoftext|>"),
+        &format!("{fork}=new --set sampling.end_token=<|endoftext|>"),
     );
 
-    let loss = |name| bench.steps(name)[2].learner.as_ref().unwrap().loss;
-    assert!(
-        loss("old") > 1.0 && loss("new") < 0.1,
-        "{} {}",
-        loss("old"),
-        loss("new")
-    );
+    let loss = |name| bench.steps(name)[3].learner.as_ref().unwrap().loss;
+    assert!(loss("kept") > 1.0, "{}", loss("kept"));
+    assert!(loss("new") < 0.5 * loss("kept"), "{}", loss("new"));
+}
+
+#[test]
+fn a_row_that_has_barely_left_the_unused_ones_is_untrained() {
+    // The rows have an RMS distance of 0.56 from their mean, so these are 0.05 and 0.18 of that.
+    for (distance, end) in [(0.03, TEXT_END), (0.1, END)] {
+        let bench = bench_with(CHATML, &[TEXT_END], TEXT_END);
+        let file = bench.path("model/model.safetensors");
+        let mut weights = candle_core::safetensors::load(&file, &Device::Cpu).unwrap();
+        let head = weights.get_mut("lm_head.weight").unwrap();
+        let mut rows = head.to_vec2::<f32>().unwrap();
+        rows[2][20] = distance;
+        *head = Tensor::new(rows, &Device::Cpu).unwrap();
+        candle_core::safetensors::save(&weights, file).unwrap();
+        assert_eq!(targets(&bench, &[]).0, [format!("4{end}")]);
+    }
 }

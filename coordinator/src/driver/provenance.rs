@@ -181,6 +181,7 @@ pub(super) async fn open_adapters(
             chat_template_sha256: template.map(|text| hex(&sha256(text.as_bytes()))),
             prompt_settings: prompt_settings(config),
             longer_context: config.model.longer_context(),
+            end_token: config.sampling.end_token.clone(),
             inherited: inherited.unwrap_or_default(),
             prompts_by_step: journal
                 .read(move |reader| trained_prompts(reader, &frame))

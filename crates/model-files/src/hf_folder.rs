@@ -69,6 +69,11 @@ pub fn write(
     config.remove("tie_embedding");
     config.insert("tie_word_embeddings".into(), shape.tied_embeddings.into());
     save(folder, CONFIG, &pretty(&config.into()))?;
+    if text.end_token.is_some() {
+        let mut generation = read_object(folder, GENERATION_CONFIG)?;
+        generation.insert("eos_token_id".to_owned(), json!(text.stop_token_ids));
+        save(folder, GENERATION_CONFIG, &pretty(&generation.into()))?;
+    }
     if let Some(chat) = &text.chat {
         save(folder, TEMPLATE, chat.text())?;
         // Some programs prefer the template in this file, so the base model's must not stay there.

@@ -7,11 +7,10 @@
 use candle_core::Tensor;
 
 use crate::{
-    ModelConfig, ModelSource, TextModel,
-    config::stop_token_ids,
+    ModelConfig, ModelSource,
     error::{ModelError, Result},
     kernels::math::{add, dot, squared_distances},
-    source::{DownloadScope, ModelLocation, locate, open, read_text, stored_weights},
+    source::{DownloadScope, ModelLocation, locate, open, stored_weights},
     tensors::{in_f32, with_slices},
     weights::Weights as _,
 };
@@ -33,7 +32,7 @@ pub enum TokenMatrix {
 #[derive(Debug)]
 pub struct TokenRows<'a> {
     location: ModelLocation,
-    model: &'a TextModel,
+    model: &'a ModelConfig,
 }
 
 impl<'a> TokenRows<'a> {
@@ -41,29 +40,16 @@ impl<'a> TokenRows<'a> {
     pub fn locate(
         source: &ModelSource,
         download: DownloadScope,
-        model: &'a TextModel,
+        model: &'a ModelConfig,
     ) -> Result<Self> {
         let location = locate(source, download)?;
         Ok(Self { location, model })
     }
 
-    /// Returns the end tokens of `config.json` or the GGUF metadata alone. An export also lists those of
-    /// its chat template in `generation_config.json`.
-    pub fn declared_ends(&self) -> Result<Vec<u32>> {
-        if let ModelLocation::Folder(folder) = &self.location {
-            return stop_token_ids(&read_text(&folder.join("config.json"))?, None);
-        }
-        let named = self.model.special_tokens.iter();
-        let ends = named.filter(|(name, _)| name == "eos_token");
-        Ok(Vec::from_iter(ends.filter_map(|(_, token)| {
-            self.model.tokenizer.special(token)
-        })))
-    }
-
     /// Returns how far each token's row is from a cluster of other rows, relative to the RMS distance of all
     /// rows from their mean. That is about 1 for a common token, and nearly 0 for an untrained one.
     pub fn distances(&self, matrix: TokenMatrix, tokens: &[u32]) -> Result<Vec<f32>> {
-        let config = &self.model.config;
+        let config = self.model;
         let rows = match &self.location {
             ModelLocation::Folder(path) => {
                 in_folder(&ModelSource::Folder(path.clone()), config, matrix)?
@@ -145,7 +131,7 @@ mod tests {
         const WIDTH: usize = 64;
         let rows = ROWS_PER_PART + 10;
         let last = rows - 1;
-        let random = |at: usize| (((at as f64).sin() * 43758.5453).fract()) as f32;
+        let random = |at: usize| ((at as f64).sin() * 43758.5453).rem_euclid(1.0) as f32 - 0.5;
         for offset in [0.0, 5.0] {
             let mut values = Vec::from_iter((0..rows * WIDTH).map(|at| offset + random(at)));
             // Rows 1, 2 and the last are a cluster, row 4 has left it, and row 6 is a copy of row 5.

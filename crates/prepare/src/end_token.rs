@@ -4,18 +4,16 @@
 use std::collections::BTreeSet;
 
 use tina_config::RunConfig;
-use tina_data::{PromptRenderer, ReplyWriter};
+use tina_data::ReplyWriter;
 use tina_model::{ChatMessage, ChatToolCall, ModelError, ModelSource, TextModel};
 use tina_model_files::{TokenMatrix, TokenRows, source::DownloadScope};
 
 use crate::{PrepareError, model_error};
 
 /// A token is untrained up to this distance of [`TokenRows::distances`]. `<|im_end|>` has up to 0.08 in the base
-/// models of SmolLM and SmolLM2, and at least 0.17 in their instruct models.
+/// models of SmolLM and SmolLM2, and at least 0.17 in their instruct models. A wrong guess costs a chat model
+/// little, because it learns another end token within a few steps.
 const MAX_DISTANCE: f32 = 0.12;
-/// This applies if the model's config says that it uses the token or its template. A gentle fine-tuning
-/// moves a row only a little, and a working chat model must not get another end token.
-const MAX_DISTANCE_IF_CLAIMED: f32 = 0.01;
 
 /// The tokens that separate the documents of pretraining. A base model that was saved with a chat model's
 /// settings doesn't list its own.
@@ -45,30 +43,31 @@ pub(crate) struct TemplateTokens {
     /// The tokens that could end a reply instead, with the model's own first.
     other_ends: Vec<u32>,
     untrained: BTreeSet<u32>,
+    /// Why the weights couldn't be measured.
+    failure: Option<ModelError>,
 }
 
 impl TemplateTokens {
-    /// Reads the weights of `base`, the model of `config`. If this machine lacks them, every token counts as
-    /// trained. This function blocks.
+    /// Reads the weights of the run's model. This function blocks.
     pub(crate) fn measure(
+        &mut self,
         config: &RunConfig,
         source: &ModelSource,
-        base: &TextModel,
         download: DownloadScope,
-    ) -> Result<Self, PrepareError> {
-        let mut text = base.clone();
-        PromptRenderer::new(config, &mut text)?;
-        let mut tokens = Self::list(config, text);
-
-        let rows = TokenRows::locate(source, download, base).map_err(model_error(config))?;
-        // Whoever loads the model reports what is wrong with its files.
-        if let Err(error) = tokens.find_untrained(config, &rows) {
-            tracing::info!(%error, "the model's end tokens can't be checked");
+    ) -> Result<(), PrepareError> {
+        let shape = self.text.config.clone();
+        let rows = TokenRows::locate(source, download, &shape).map_err(model_error(config))?;
+        // The weights may be on other machines, and whoever loads them reports what is wrong with them.
+        if let Err(error) = self.find_untrained(&rows)
+            && download == DownloadScope::All
+        {
+            self.failure = Some(error);
         }
-        Ok(tokens)
+        Ok(())
     }
 
-    fn list(config: &RunConfig, mut text: TextModel) -> Self {
+    /// `text` must have the run's chat template. Every token counts as trained until it is measured.
+    pub(crate) fn list(config: &RunConfig, mut text: TextModel) -> Self {
         let chosen = text.end_token.take();
         let tokenizer = &text.tokenizer;
         let question = [ChatMessage::user("Why?")];
@@ -118,46 +117,20 @@ impl TemplateTokens {
             in_prompts,
             other_ends,
             untrained: BTreeSet::new(),
+            failure: None,
         }
     }
 
-    fn find_untrained(
-        &mut self,
-        config: &RunConfig,
-        rows: &TokenRows<'_>,
-    ) -> Result<(), ModelError> {
-        let declared = rows.declared_ends()?;
-        let is_chat_model = self.reply_ends.iter().all(|end| declared.contains(end));
+    fn find_untrained(&mut self, rows: &TokenRows<'_>) -> Result<(), ModelError> {
         let mut written = self.in_replies.clone();
         written.extend(&self.other_ends);
-        let written = Vec::from_iter(written);
-        for (token, distance) in written
-            .iter()
-            .zip(rows.distances(TokenMatrix::Head, &written)?)
-        {
-            let is_added_by_run = config.sampling.stop_token_ids.contains(token);
-            let is_claimed = declared.contains(token) || is_chat_model && !is_added_by_run;
-            let limit = if is_claimed {
-                MAX_DISTANCE_IF_CLAIMED
-            } else {
-                MAX_DISTANCE
-            };
-            if distance <= limit {
-                self.untrained.insert(*token);
-            }
-        }
+        self.untrained = untrained_among(rows, TokenMatrix::Head, &written)?;
 
         // A model that can end its turn was trained on its template, which saves reading a second matrix.
-        if self.has_untrained_end() && !self.in_prompts.is_empty() {
-            let read = Vec::from_iter(self.in_prompts.iter().copied());
-            for (token, distance) in read
-                .iter()
-                .zip(rows.distances(TokenMatrix::Embedding, &read)?)
-            {
-                if distance <= MAX_DISTANCE && !self.other_ends.contains(token) {
-                    self.untrained.insert(*token);
-                }
-            }
+        if self.has_untrained_end() {
+            let read = &self.in_prompts - &written;
+            self.untrained
+                .extend(untrained_among(rows, TokenMatrix::Embedding, &read)?);
         }
         Ok(())
     }
@@ -178,6 +151,16 @@ impl TemplateTokens {
 
     /// Names the untrained tokens of the run, and says how its replies end.
     pub(crate) fn warning(&self, config: &RunConfig) -> Option<String> {
+        if let Some(error) = &self.failure
+            && teaches_ending(config)
+            && config.sampling.end_token.is_none()
+        {
+            return Some(format!(
+                "The model's end token can't be checked ({error}). If this is a base model, start again with \
+                 sampling.end_token set to a token that it knows, such as <|endoftext|>."
+            ));
+        }
+
         let used = &self.in_replies | &self.in_prompts;
         let untrained = used.intersection(&self.untrained);
         let names = Vec::from_iter(untrained.map(|token| self.name(*token)));
@@ -196,6 +179,7 @@ impl TemplateTokens {
             _ if config.data.tokenized => {
                 " If the script's targets contain one, use another chat template.".to_owned()
             }
+            _ if !teaches_ending(config) => String::new(),
             (None, Some(end)) => format!(
                 " This run began with such an end token; fork it with --set 'sampling.end_token={end}'."
             ),
@@ -216,6 +200,20 @@ impl TemplateTokens {
             None => format!("token {token}"),
         }
     }
+}
+
+fn untrained_among(
+    rows: &TokenRows<'_>,
+    matrix: TokenMatrix,
+    tokens: &BTreeSet<u32>,
+) -> Result<BTreeSet<u32>, ModelError> {
+    let tokens = Vec::from_iter(tokens.iter().copied());
+    let distances = rows.distances(matrix, &tokens)?;
+    let near = tokens
+        .iter()
+        .zip(distances)
+        .filter(|(_, distance)| *distance <= MAX_DISTANCE);
+    Ok(near.map(|(token, _)| *token).collect())
 }
 
 /// Returns a reply of each kind that the run may sample or train on.

@@ -186,8 +186,31 @@ impl EarlierStart {
             || (self.origin.as_ref()).is_some_and(|origin| origin.fills_teacher_prompt)
     }
 
-    /// Returns the default of `sampling.end_token`. A run keeps its own, and so does a fork, unless it has
-    /// another chat template, or is the first to train towards an end token.
+    /// Fills in `sampling.end_token`, and gives it to `text`, which must have the run's chat template.
+    fn settle_end_token(
+        &self,
+        config: &mut RunConfig,
+        base: &TextModel,
+        text: &mut TextModel,
+        download: DownloadScope,
+    ) -> Result<TemplateTokens, PrepareError> {
+        let mut tokens = TemplateTokens::list(config, text.clone());
+        if self.settings.latest().is_none() || teaches_ending(config) {
+            let source = config.model.source.parse().map_err(model_error(config))?;
+            tokens.measure(config, &source, download)?;
+        }
+
+        if config.sampling.end_token.is_none()
+            && let Some(token) = self.end_token(config, base, &tokens)?
+        {
+            text.set_end_token(&token).map_err(model_error(config))?;
+            config.sampling.end_token = Some(token);
+        }
+        Ok(tokens)
+    }
+
+    /// Returns the default of `sampling.end_token`. A run keeps its own, and so does a fork, unless it trains
+    /// towards an end token for the first time or with another chat template.
     fn end_token(
         &self,
         config: &RunConfig,
@@ -201,7 +224,7 @@ impl EarlierStart {
         let Some(latest) = self.settings.latest() else {
             return Ok(tokens.replacement());
         };
-        if self.is_of_parent {
+        if self.is_of_parent && teaches_ending(config) {
             let template = chat_template(config, base.chat.as_ref(), base)?;
             let has_other_template =
                 (self.origin.as_ref()).is_some_and(|origin| origin.chat_template != template);
@@ -300,12 +323,7 @@ impl Inputs {
         let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
         let mut text = tina_model::open_text_in_dialect(&source, earlier.template_dialect())
             .map_err(model_error(&config))?;
-        let extended = text.config.extend_context(config.model.longer_context());
-        extended.map_err(model_error(&config))?;
-        let tokens = TemplateTokens::measure(&config, &source, &text, download)?;
-        if config.sampling.end_token.is_none() {
-            config.sampling.end_token = earlier.end_token(&config, &text, &tokens)?;
-        }
+        extend_context(&mut config, &mut text, &note)?;
         teacher::check(&config, &text)?;
         if !earlier.has_teacher_of(&config) {
             teacher::check_added_tokens(&config, &text)?;
@@ -334,6 +352,9 @@ impl Inputs {
             teacher::unprompted_note(&config, &text, &data)?.map(&note);
         }
         let data = data.with_suites(&config, &base_model)?;
+        // This may download the weights, so the quick checks come first.
+        let tokens = earlier.settle_end_token(&mut config, &base_model, &mut text, download)?;
+        teacher::check_stop_tokens(&config, &base_model, &text)?;
         let own_template = base_model.chat.as_ref();
         let teacher = earlier.teacher_adapter(&config);
         let teacher = teacher.and_then(|folder| TeacherAdapter::read(&folder));
@@ -355,6 +376,26 @@ impl Inputs {
             record,
         })
     }
+}
+
+/// Applies `model.context_length`. If that changes nothing, it is removed, so that it invalidates nothing.
+fn extend_context(
+    config: &mut RunConfig,
+    text: &mut TextModel,
+    note: impl Fn(String),
+) -> Result<(), PrepareError> {
+    let own = text.config.max_positions;
+    let context = config.model.longer_context();
+    if context.is_some_and(|context| context.tokens <= own) && config.teacher.source.is_none() {
+        note(format!(
+            "model.context_length has no effect, because the model's own context has {own} tokens"
+        ));
+        config.model.context_length = None;
+        config.model.rope_scaling = None;
+    }
+    text.config
+        .extend_context(context)
+        .map_err(model_error(config))
 }
 
 /// Fails if a resumed run has other weights. The learner would refuse them too, but by then the

@@ -68,8 +68,7 @@ pub enum TeacherError {
     Context { tokens: usize, context: usize },
 }
 
-/// Rejects a teacher whose vocabulary or stop tokens differ from the policy's. A teacher with a
-/// different stop token would train the policy never to stop.
+/// Rejects a teacher whose vocabulary differs from the policy's.
 pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), TeacherError> {
     if let Some(url) = &config.teacher.url {
         return check_server(url, &config.teacher, text);
@@ -78,7 +77,32 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), TeacherE
         return Ok(());
     };
 
-    check_teacher_model(text, &open(source)?)
+    check_vocabulary(text, &open(source)?)
+}
+
+/// Rejects a teacher with other stop tokens than `base`, which would train the policy never to stop. With
+/// `sampling.end_token`, it may have any of `run`, which has the run's chat template.
+pub(crate) fn check_stop_tokens(
+    config: &RunConfig,
+    base: &TextModel,
+    run: &TextModel,
+) -> Result<(), TeacherError> {
+    let (Some(source), None) = (&config.teacher.source, &config.teacher.url) else {
+        return Ok(());
+    };
+    let teacher = open(source)?;
+    let mut stops = teacher.stop_token_ids.iter();
+    if run.end_token.is_some() && stops.all(|token| run.stop_token_ids.contains(token)) {
+        return Ok(());
+    }
+    check_teacher_model(base, &teacher)
+}
+
+fn check_vocabulary(text: &TextModel, teacher: &TextModel) -> Result<(), TeacherError> {
+    if !text.tokenizer.has_same_tokens(&teacher.tokenizer) {
+        return Err(TeacherError::ModelVocabulary);
+    }
+    Ok(())
 }
 
 fn open(source: &str) -> Result<TextModel, TeacherError> {
@@ -197,9 +221,7 @@ pub(crate) fn unprompted_note(
 
 /// Checks that a teacher's model can score the tokens of the policy, whose model is `text`.
 pub fn check_teacher_model(text: &TextModel, teacher: &TextModel) -> Result<(), TeacherError> {
-    if !text.tokenizer.has_same_tokens(&teacher.tokenizer) {
-        return Err(TeacherError::ModelVocabulary);
-    }
+    check_vocabulary(text, teacher)?;
     // Compare as sets, because model files list stop tokens in any order.
     let ends = |text: &TextModel| BTreeSet::from_iter(text.stop_token_ids.clone());
     if ends(teacher) != ends(text) {

@@ -36,7 +36,8 @@ type Metadata = BTreeMap<String, Value>;
 type Tensors = BTreeMap<String, QTensor>;
 
 /// Writes a model that was loaded from a GGUF file. Unchanged tensors are copied byte for byte, and
-/// so is the metadata, except for the chat template, the sampling defaults and a longer context.
+/// so is the metadata, except for the chat template, the sampling defaults, a longer context
+/// and the end token.
 pub fn rewrite(
     path: &Path,
     source: &Path,
@@ -56,6 +57,9 @@ pub fn rewrite(
         let length = size(text.config.max_positions);
         metadata.insert(format!("{name}.context_length"), length);
         rope(&text.config, name, &mut metadata)?;
+    }
+    if let Some(end) = text.end_token {
+        metadata.insert("tokenizer.ggml.eos_token_id".to_owned(), Value::U32(end));
     }
     let mut changed = named_tensors(&text.config)?;
     changed.retain(|_, tensor| tensor.parts.iter().any(|(part, _)| is_changed(part)));

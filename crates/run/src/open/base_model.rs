@@ -177,6 +177,12 @@ impl ModelChoice<'_> {
             return adapter_template::install(self.trained, text, note);
         };
         text.config.extend_context(provenance.longer_context)?;
+        // A model with another tokenizer is reported by whoever opens it.
+        if let Some(token) = &provenance.end_token
+            && text.tokenizer.special(token).is_some()
+        {
+            text.set_end_token(token)?;
+        }
         self.check_prompt_format(&provenance, text, note);
         Ok(())
     }

@@ -14,6 +14,7 @@ pub struct TrainingHistory {
     pub chat_template_sha256: Option<String>,
     pub prompt_settings: BTreeMap<String, String>,
     pub longer_context: Option<LongerContext>,
+    pub end_token: Option<String>,
     /// The prompts that the adapter of `lora.init_from` was trained on.
     pub inherited: PromptSet,
     /// A step that is repeated after a rollback replaces its entry.
@@ -31,6 +32,7 @@ impl TrainingHistory {
             chat_template_sha256: self.chat_template_sha256.clone(),
             prompt_settings: self.prompt_settings.clone(),
             longer_context: self.longer_context,
+            end_token: self.end_token.clone(),
             prompts: self.inherited.iter().chain(own).collect(),
         }
     }

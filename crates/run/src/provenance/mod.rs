@@ -43,6 +43,9 @@ pub struct Provenance {
     pub prompt_settings: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub longer_context: Option<LongerContext>,
+    /// The value of `sampling.end_token`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end_token: Option<String>,
     /// These include the prompts of the adapter that the run started from.
     pub prompts: PromptSet,
 }
@@ -158,6 +161,7 @@ mod tests {
             chat_template_sha256: None,
             prompt_settings: BTreeMap::new(),
             longer_context: None,
+            end_token: None,
             prompts: ["1 + 1", "2 + 2"]
                 .into_iter()
                 .map(PromptHash::new)
