@@ -13,7 +13,11 @@ use tina_trainer::{
     loss::{Aggregation, recipe},
 };
 
-use crate::{error::LearnerError, schedule, teacher::TeacherSettings};
+use crate::{
+    error::LearnerError,
+    schedule,
+    teacher::{EndTokens, TeacherSettings},
+};
 
 /// The minimum number of SFT steps between checkpoints. Repeating these steps after a crash costs
 /// less than saving each of them.
@@ -119,6 +123,7 @@ impl Settings {
             .max_sequence_tokens
             .saturating_sub(config.max_completion_tokens());
         let batch_sizes = config.batch_sizes(spec.max_sequence_tokens as usize);
+        let end_token = config.sampling.end_token.clone();
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
             teacher.prefixes = PromptPrefixes {
@@ -126,6 +131,9 @@ impl Settings {
                 teacher: spec.teacher_beginning.clone(),
             };
             teacher.identity = spec.teacher.clone().unwrap_or_default();
+            if let (Some(student), Some(proof)) = (&end_token, &teacher.identity.proof) {
+                teacher.end_tokens = EndTokens::new(student, &proof.end_tokens);
+            }
         }
         Ok(Self {
             run_id: spec.run_id.clone(),
@@ -199,6 +207,7 @@ impl TrainSettings {
                 section: config.teacher,
                 prefixes: PromptPrefixes::default(),
                 identity: TeacherIdentity::default(),
+                end_tokens: None,
             }),
             memory: learner.memory_mb.map(|mb| mb as usize * 1_000_000),
             probe,

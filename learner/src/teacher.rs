@@ -3,6 +3,7 @@
 //! With `teacher.top_k`, the loss gets the divergence from the teacher's distribution at each position.
 //! Otherwise, the difference between both log-probs of the sampled token is added to its advantage.
 
+mod end_token;
 mod padding;
 mod proof;
 mod server;
@@ -28,7 +29,7 @@ use tina_trainer::{
 };
 
 use self::padding::TeacherVocabulary;
-pub use self::proof::UnfitTeacher;
+pub use self::{end_token::EndTokens, proof::UnfitTeacher};
 use crate::{
     error::{Incompatibility, LearnerError},
     model::LearnerModel,
@@ -49,6 +50,8 @@ pub struct TeacherSettings {
     pub section: TeacherSection,
     pub prefixes: PromptPrefixes,
     pub identity: TeacherIdentity,
+    /// This is set if the student ends its replies with `sampling.end_token`.
+    pub end_tokens: Option<EndTokens>,
 }
 
 /// The settings of the loss on the teacher's top tokens.
@@ -295,9 +298,12 @@ impl Teacher {
         };
 
         let mut tokens = 0;
-        for (sequence, top_k) in sequences.iter_mut().zip(top_k) {
+        for (sequence, mut top_k) in sequences.iter_mut().zip(top_k) {
             if sequence.has_zero_weight() {
                 continue;
+            }
+            if let Some(ends) = &self.settings.end_tokens {
+                ends.rename_in(&mut top_k);
             }
             let temperature = match &self.backend {
                 Backend::Local(_) => sequence.distribution.scored().temperature,
@@ -320,11 +326,21 @@ impl Teacher {
         trainer: &Trainer,
         sequences: &[TrainingSequence],
     ) -> Result<ForwardOutput, LearnerError> {
-        let inputs = self.settings.sequences(sequences);
+        let mut inputs = self.settings.sequences(sequences);
+        self.translate_endings(trainer, &mut inputs)?;
+        self.score(trainer, &inputs)
+    }
+
+    /// `inputs` must have the teacher's own prompts.
+    fn score(
+        &self,
+        trainer: &Trainer,
+        inputs: &[TrainingSequence],
+    ) -> Result<ForwardOutput, LearnerError> {
         Ok(match &self.backend {
-            Backend::Local(model) => model.log_probs(trainer, None, &inputs)?,
+            Backend::Local(model) => model.log_probs(trainer, None, inputs)?,
             Backend::Server(server) => ForwardOutput {
-                logprobs: server::logprobs(server, trainer, &inputs)?,
+                logprobs: server::logprobs(server, trainer, inputs)?,
                 ..ForwardOutput::default()
             },
         })

@@ -216,3 +216,23 @@ fn a_row_that_has_barely_left_the_unused_ones_is_untrained() {
         assert_eq!(targets(&bench, &[]).0, [format!("4{end}")]);
     }
 }
+
+#[test]
+fn a_chat_models_end_token_counts_as_that_of_its_student() {
+    let bench = bench_with(CHATML, &[TEXT_END], TEXT_END);
+    bench.copy("model", "student");
+    // This teacher would begin with another token, but agrees that the reply ends after the 4.
+    write_model(&bench, CHATML, &[(TEXT_END, true)], &["5", "4", END]);
+
+    let up = "up run.toml --set model.source=student --set teacher.source=model --set run.steps=1 \
+              --set sampling.temperature=1";
+    // The first token differs by 22.6 nats, which are clamped to 10 without `teacher.top_k`.
+    for (name, more, first) in [
+        ("sampled", "", 10.0),
+        ("top", "--set teacher.top_k=200", 22.6),
+    ] {
+        run(&bench, &format!("{up} --set run.name={name} {more}"));
+        let mean = bench.steps(name)[0].learner.as_ref().unwrap().teacher_kl;
+        assert!((mean - first / 2.0).abs() < 0.5, "{name}: {mean}");
+    }
+}

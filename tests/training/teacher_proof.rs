@@ -291,7 +291,9 @@ fn a_teacher_with_an_end_token_that_the_student_cannot_write_is_refused() {
     let (_server, url) = serve(&bench, "chat");
     for (name, teacher) in [("local", "teacher.source=chat"), ("served", &url)] {
         let words = "ends its replies with <|im_end|>, but the student ends them with <unk>";
-        assert_refused(&distill(&bench, name, &[teacher]), words);
+        // A new run would otherwise choose the student's own token.
+        let sets = [teacher, "sampling.end_token=<|im_end|>"];
+        assert_refused(&distill(&bench, name, &sets), words);
         assert!(bench.steps(name).is_empty());
     }
 

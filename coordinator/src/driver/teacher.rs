@@ -69,7 +69,7 @@ fn end_tokens(model: &TextModel) -> Vec<v1::EndToken> {
     ids.extend(TURN_ENDS.iter().filter_map(|text| tokenizer.special(text)));
     let end_token = |id| v1::EndToken {
         id,
-        text: tokenizer.decode(&[id], false).unwrap_or_default(),
+        text: tokenizer.token(id).unwrap_or_default(),
     };
     ids.into_iter().map(end_token).collect()
 }

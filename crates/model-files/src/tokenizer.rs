@@ -162,6 +162,11 @@ impl Tokenizer {
         self.inner.token_to_id(text).is_some()
     }
 
+    /// Returns a token as the vocabulary spells it.
+    pub fn token(&self, id: u32) -> Option<String> {
+        self.inner.id_to_token(id)
+    }
+
     /// Returns the text of a special token, or `None` for a token that decoding never skips.
     pub fn special_text(&self, id: u32) -> Option<&str> {
         let added = self.inner.get_added_vocabulary();

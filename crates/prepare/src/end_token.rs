@@ -194,11 +194,8 @@ impl TemplateTokens {
     }
 
     fn name(&self, token: u32) -> String {
-        let mut added = self.text.tokenizer.added_tokens().into_iter();
-        match added.find(|(id, _)| *id == token) {
-            Some((_, text)) => text.to_owned(),
-            None => format!("token {token}"),
-        }
+        let name = self.text.tokenizer.token(token);
+        name.unwrap_or_else(|| format!("token {token}"))
     }
 }
 

@@ -29,8 +29,8 @@ pub enum UnfitTeacher {
     SameAsStudent(&'static str),
     #[error(
         "the teacher ends its replies with {teacher}, but the student ends them with {student} and can't write \
-         the teacher's token, so it would learn never to stop. Use two base models or two chat models, or \
-         train the student by SFT on the teacher's samples"
+         the teacher's token, so it would learn never to stop. Set sampling.end_token to {student}, which then \
+         counts as the teacher's"
     )]
     EndToken { teacher: String, student: String },
     #[error(
@@ -165,7 +165,7 @@ fn are_same(student: &[f32], teacher: &[f32]) -> bool {
     varies && pairs.all(|(own, other)| (own - other).abs() <= MAX_ROUNDING * own.abs())
 }
 
-fn ending_with(sequence: &TrainingSequence, token: u32) -> TrainingSequence {
+pub(super) fn ending_with(sequence: &TrainingSequence, token: u32) -> TrainingSequence {
     let before = &sequence.tokens[..sequence.tokens.len() - 1];
     TrainingSequence {
         tokens: [before, &[token]].concat().into(),
@@ -174,7 +174,7 @@ fn ending_with(sequence: &TrainingSequence, token: u32) -> TrainingSequence {
 }
 
 /// Returns the mean probability of the sequences' last tokens.
-fn last_probability(logprobs: &[Arc<[f32]>]) -> f64 {
+pub(super) fn last_probability(logprobs: &[Arc<[f32]>]) -> f64 {
     let last = logprobs.iter().filter_map(|own| own.last());
     last.map(|logprob| f64::from(*logprob).exp()).sum::<f64>() / logprobs.len() as f64
 }

@@ -12,6 +12,7 @@ fn run_with_teacher(
     weight: f64,
 ) -> (crate::LearnerRun, crate::batch::Batch) {
     let teacher = TeacherSettings {
+        end_tokens: None,
         section: TeacherSection {
             weight,
             ..config().teacher
