@@ -174,7 +174,7 @@ fn a_run_that_began_with_an_untrained_end_token_keeps_it_until_a_fork_replaces_i
     let mut up = bench.coordinator_with("old", &["--set", "sft.steps=3", "--set", "run.steps=3"]);
     up.address();
     fs::rename(&hidden, &weights).unwrap();
-    let _roles = ["learner", "worker"].map(|role| bench.join(&mut up, role, 1));
+    let _roles = ["learner", "rollout-worker"].map(|role| bench.join(&mut up, role, 1));
     let began = up.finish();
     began.summary();
     let output = began.stdout + &began.stderr;

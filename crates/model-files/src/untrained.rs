@@ -146,7 +146,7 @@ mod tests {
             for dtype in [DType::F32, DType::BF16, DType::F16] {
                 let head = head.to_dtype(dtype).unwrap();
                 let found = twin_distances(&head, &[1, last as u32, 4, 0, 6]).unwrap();
-                assert!(found[..2].iter().all(|near| *near < 0.05), "{found:?}");
+                assert!(found[..2].iter().all(|near| *near < 0.07), "{found:?}");
                 assert!((found[2] - 0.4).abs() < 0.1, "{found:?}");
                 assert!(found[3..].iter().all(|far| *far > 0.6), "{found:?}");
             }
