@@ -8,7 +8,7 @@ use tina_data::sft_schedule;
 use tina_prepare::{DownloadScope, EarlierStart, Inputs, load_config};
 
 use super::reasoning::scripted::{END, write_model};
-use crate::fixtures::{Bench, Ended};
+use crate::fixtures::{Bench, Ended, tina};
 
 const TEXT_END: &str = "<|endoftext|>";
 const CHATML: &str = "{% for m in messages %}<|im_start|>{{ m.role }}:{{ m.content }}<|im_end|>{% endfor %}\
@@ -171,7 +171,11 @@ fn a_run_that_began_with_an_untrained_end_token_keeps_it_until_a_fork_replaces_i
     let weights = bench.path("model/model.safetensors");
     let hidden = bench.path("hidden");
     fs::rename(&weights, &hidden).unwrap();
-    let mut up = bench.coordinator_with("old", &["--set", "sft.steps=3", "--set", "run.steps=3"]);
+    // The fixture's own command has `--json`, which leaves out the warnings.
+    let line = "coordinator run.toml --set run.name=old --set sft.steps=3 --set run.steps=3";
+    let mut command = tina();
+    command.current_dir(bench.path("")).args(line.split(' '));
+    let mut up = Bench::launch(command, bench.path("runs/old"));
     up.address();
     fs::rename(&hidden, &weights).unwrap();
     let _roles = ["learner", "rollout-worker"].map(|role| bench.join(&mut up, role, 1));
