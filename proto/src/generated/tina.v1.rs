@@ -3314,8 +3314,8 @@ pub struct StepRecord {
     pub seconds_learner_wait: f64,
     #[prost(double, tag = "20")]
     pub seconds_rollout_wait: f64,
-    /// The number of groups that dynamic sampling replaced because their rewards were all equal
-    /// (algorithm.max_resamples).
+    /// The number of groups that dynamic sampling replaced because their completions didn't differ
+    /// (algorithm.max_resamples and algorithm.resample_on).
     #[prost(uint32, tag = "21")]
     pub groups_resampled: u32,
     /// The number of groups that were sampled again because their completions were too stale.
