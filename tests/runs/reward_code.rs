@@ -165,7 +165,7 @@ fn a_reload_refuses_an_edited_weight_and_keeps_the_baseline_of_an_unedited_funct
     let config = fs::read_to_string(bench.path("run.toml")).unwrap();
     let write_config = |more: &str| {
         let rewards = format!(
-            "kind = 'python'\npath = 'reward.py'\n\
+            "kind = 'python'\nname = 'grade'\npath = 'reward.py'\n\
              [[reward]]\nkind = 'python'\nname = 'brevity'\npath = 'reward.py'\nfunction = 'brevity'\n{more}"
         );
         let text = config.replace("kind = \"regex\"\npattern = \"[a-d]\"", &rewards);
@@ -177,7 +177,8 @@ fn a_reload_refuses_an_edited_weight_and_keeps_the_baseline_of_an_unedited_funct
     };
     write_config("weight = 2.0");
     write_brevity("0");
-    let run = held(&bench, "");
+    // Evaluations would otherwise measure the sum of both functions.
+    let run = held(&bench, "--set eval.reward=grade");
 
     write_brevity("-len(solution_str)");
     for (line, change) in [("weight = 3.0", "was 2.0, is 3.0"), ("", "was 2.0, is 1.0")] {

@@ -488,10 +488,10 @@ fn the_kv_cache_stops_growing_when_a_fallback_to_f32_has_taken_its_memory() {
 
 const NO_ROOM_FOR_F32: &str = r#"
 load_model = package.loading.load_model
-def load_only_in_f16(folder, device, dtype):
+def load_only_in_f16(folder, device, dtype, config):
     if dtype == "f32":
         raise MemoryError()
-    return load_model(folder, device, dtype)
+    return load_model(folder, device, dtype, config)
 package.loading.load_model = load_only_in_f16
 "#;
 
