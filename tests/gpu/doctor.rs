@@ -168,13 +168,12 @@ fn slow_the_warnings_of_the_real_size_check_and_of_the_run_are_reported() {
     let bench = bench();
     let mut command = doctor(&bench);
     command.args(["--device=cuda:0", "--set=run.steps=1"]);
-    command.env("TINA_GPU_EMULATOR_FAILING_ALGORITHMS", "5");
-    command.env("TINA_GPU_EMULATOR_FAILING_ROWS", "1-40");
+    command.env("TINA_GPU", "no-self-test");
     // One step is too few to show a trend.
     let report = Report::new(&bench, &mut command, 1);
     for name in ["cuda:0 warning", "run warning"] {
         let detail = report.detail(name, "warning");
-        assert_eq!(detail.matches("batch-invariant").count(), 1, "{detail}");
+        assert_eq!(detail.matches("self-test off").count(), 1, "{detail}");
     }
 }
 
