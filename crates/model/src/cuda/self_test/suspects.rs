@@ -52,7 +52,10 @@ fn parts_of(kernel: &str) -> &'static [Part] {
         "linear_output_gelu",
     ]) {
         &[Part::Mlp]
-    } else if is_any(&["lora_dropout", "linear_output_residual", "copy_columns"]) {
+    } else if is_any(&["linear_output_residual"]) {
+        // It passes the residual stream on, even if a layer adds nothing.
+        &[Part::Trunk, Part::Mlp, Part::Mixer]
+    } else if is_any(&["lora_dropout", "copy_columns"]) {
         &[Part::Mlp, Part::Mixer]
     } else {
         &[Part::Mixer]

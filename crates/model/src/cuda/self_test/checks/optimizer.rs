@@ -24,7 +24,9 @@ const UPDATE: AdamWUpdate = AdamWUpdate {
 
 impl Side {
     fn made_up_gradient(&self) -> Result<Gradients> {
-        let values = signed_values(self.adapter.gradient_count() as usize, 4);
+        let mut values = signed_values(self.adapter.gradient_count() as usize, 4);
+        // Neighbours differ in size, or reading one for the other would hardly change the norm.
+        values.iter_mut().step_by(2).for_each(|value| *value *= 4.0);
         self.decoder.gradients_from_values(&self.adapter, &values)
     }
 
