@@ -82,6 +82,10 @@ def draw_config(rng: Random) -> Settings:
         config["sft.steps"] = sft_steps
     if needs_reward(config) or rng.random() < 0.4:
         config["reward"] = draw_rewards(rng, config)
+        # A pattern or a length can't say which completions are correct.
+        is_shaping = all(reward["kind"] in ("regex", "cosine") for reward in config["reward"])
+        if is_shaping and "algorithm.max_resamples" in config:
+            config["algorithm.resample_on"] = "reward"
     elif "teacher.system_prompt" in config:
         # Distillation alone has no reward by which to replace a group.
         config.pop("algorithm.max_resamples", None)
