@@ -21,8 +21,8 @@ impl ModelCard<'_> {
         paragraphs.join("\n\n") + "\n"
     }
 
-    /// Says what the export adds to a request, and what a client has to do itself.
-    fn remarks(&self) -> Vec<String> {
+    /// Says what the chat template adds to a request, and what a client has to send itself.
+    fn prompt_remarks(&self) -> Vec<String> {
         let mut remarks = Vec::new();
         if self.config.has_environment() {
             let program = self.environment();
@@ -65,7 +65,12 @@ impl ModelCard<'_> {
                     .to_owned(),
             );
         }
+        remarks
+    }
 
+    /// Says how to prompt, load and sample the model so that it behaves as in training.
+    fn remarks(&self) -> Vec<String> {
+        let mut remarks = self.prompt_remarks();
         if let Some(context) = self.config.model.longer_context() {
             remarks.push(format!(
                 "It was trained with `model.context_length = {}` and `model.rope_scaling = {:?}`.",
