@@ -9,7 +9,7 @@ from tables import Cell, Figure, Table, figure, percents
 
 DATASET = "intents150.csv"
 TOLERANCES = [0.0, 0.002]
-VALIDATION: dict[str, object] = {"data.held_out": 400, "eval.problems": 400, "eval.every": 0, "eval.patience": 0}
+VALIDATION: dict[str, object] = {"data.held_out": 400, "eval.examples": 400, "eval.every": 0, "eval.patience": 0}
 SHORT_RUN = RECIPE | {"run.steps": 60, "sft.steps": 60, "algorithm.prompts_per_step": 16}
 
 

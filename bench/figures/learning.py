@@ -56,7 +56,7 @@ def keep_every(task: Task) -> int:
 
 
 def methods(task: Task) -> dict[str, Settings]:
-    sft: Settings = {"sft.steps": task.steps, "sft.lr": task.default_lr, "sft.ramp_steps": 2, "sft.min_lr_ratio": 0.1}
+    sft: Settings = {"sft.steps": task.steps, "sft.lr": task.default_lr, "sft.warmup_steps": 2, "sft.min_lr_ratio": 0.1}
     return {
         "sft": PLAIN | sft | {"learner.warmup_steps": 0} | task.sft_settings,
         "grpo": PLAIN,

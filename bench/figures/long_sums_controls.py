@@ -25,7 +25,7 @@ def shared_settings(experiment: Experiment, steps: int) -> dict[str, object]:
 def train_further_sft(experiment: Experiment) -> dict[str, Any]:
     settings = long_sums.data_settings(experiment) | shared_settings(experiment, FURTHER_SFT_STEPS)
     # These are the defaults for continuing from a trained adapter.
-    settings |= {"sft.lr": 5e-4, "sft.ramp_steps": 15}
+    settings |= {"sft.lr": 5e-4, "sft.warmup_steps": 15}
     return experiment.train(long_sums.CONFIG, "further-sft", settings)
 
 

@@ -7,8 +7,8 @@ from experiments import Experiment, metric_of
 from tables import Cell, Figure, Table, count, figure
 
 SEEDS = [1, 2, 3]
-RECIPE: dict[str, object] = {"sft.ramp_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}
-KEY_DEFAULTS: dict[str, object] = {"sft.ramp_steps": 0, "lora.rank": 32, "learner.beta1": 0.9, "learner.beta2": 0.999}
+RECIPE: dict[str, object] = {"sft.warmup_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}
+KEY_DEFAULTS: dict[str, object] = {"sft.warmup_steps": 0, "lora.rank": 32, "learner.beta1": 0.9, "learner.beta2": 0.999}
 
 
 @dataclass

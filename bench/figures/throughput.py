@@ -56,7 +56,7 @@ def peaks_sentence(output: str) -> Figure:
 
 def llama_options(experiment: Experiment, settings: dict[str, object]) -> list[str]:
     """Exports the base model of the quickstart with these settings, and returns the options that time llama.cpp on it."""
-    smallest: dict[str, object] = {"run.steps": 1, "algorithm.prompts_per_step": 1, "eval.problems": 0}
+    smallest: dict[str, object] = {"run.steps": 1, "algorithm.prompts_per_step": 1, "eval.examples": 0}
     experiment.train("../deploy/quickstart.toml", "export", smallest | settings)
     ggufs = {dtype: str(experiment.folder / f"{dtype.upper()}.gguf") for dtype in LLAMA_DTYPES}
     for dtype, gguf in ggufs.items():

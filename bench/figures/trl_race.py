@@ -19,7 +19,7 @@ INTENTS = SHORT_RUN | {
     "run.steps": 30,
     "sft.steps": 30,
     "sft.gradient_filter": 0,
-    "eval.problems": 100,
+    "eval.examples": 100,
     "eval.patience": 0,
 }
 FILTERED_INTENTS = INTENTS | {"sft.gradient_filter": 0.002}

@@ -46,7 +46,7 @@ def train(seed: int, name: str, *last: str) -> Path:
 
 def initial_adapter(seed: int) -> Path:
     """The adapter of a seed, after a step that is too small to change it."""
-    tiny = ("run.steps=1", "warmup.steps=0", "learner.lr=1e-20", "eval.every=0")
+    tiny = ("run.steps=1", "sft.steps=0", "learner.lr=1e-20", "eval.every=0")
     smallest = ("algorithm.prompts_per_step=1", "algorithm.completions_per_prompt=2")
     return train(seed, "initial", *tiny, *smallest) / "adapters/000001"
 

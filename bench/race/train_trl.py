@@ -42,8 +42,7 @@ args = parser.parse_args()
 
 config = tomllib.loads((args.run / "config.toml").read_text())
 algorithm, learner, sampling = (config[name] for name in ("algorithm", "learner", "sampling"))
-# Runs of 0.3.0 and earlier store the older names `[warmup]` and `ramp_steps`.
-sft = config["sft"] if "sft" in config else config["warmup"]
+sft = config["sft"]
 warm_up = sft["steps"]
 torch.set_num_threads(len(os.sched_getaffinity(0)))
 torch.manual_seed(config["run"]["seed"])
@@ -184,7 +183,7 @@ if warm_up > 0:
             learning_rate=rate,
             lr_scheduler_type="polynomial" if floor < 1 else "constant",
             lr_scheduler_kwargs={"lr_end": floor * rate} if floor < 1 else {},
-            warmup_steps=sft.get("warmup_steps", sft.get("ramp_steps", 0)),
+            warmup_steps=sft["warmup_steps"],
             completion_only_loss=True,
             **shared,
         ),

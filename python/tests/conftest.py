@@ -39,7 +39,7 @@ def grpo(model, tmp_path):
             "learning_rate": 1e-2,
             "logging_steps": 1,
             "use_cpu": True,
-            "tina": {"cluster.page_port": 0},
+            "tina": {"cluster.dashboard_port": 0},
         }
         options = {"model": model, "peft_config": LoraConfig(r=4, target_modules="all-linear"), **(trainer or {})}
         rows = rows or [{"prompt": f"say {number}"} for number in range(6)]
@@ -60,7 +60,7 @@ def sft(model, tmp_path):
             "learning_rate": 1e-2,
             "logging_steps": 1,
             "use_cpu": True,
-            "tina": {"cluster.page_port": 0},
+            "tina": {"cluster.dashboard_port": 0},
         }
         options = {"model": model, "peft_config": LoraConfig(r=4, target_modules="all-linear"), **(trainer or {})}
         return SFTTrainer(args=SFTConfig(**{**defaults, **arguments}), train_dataset=rows, **options)

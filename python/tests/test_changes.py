@@ -153,7 +153,7 @@ def test_a_run_with_episodes_resumes_to_the_same_adapter(grpo, tmp_path):
 
 
 def test_steps_that_the_learner_repeats_keep_their_prompts_when_the_rows_change(grpo, capsys):
-    options = {"lr_scheduler_type": "constant", "tina": {"cluster.page_port": 0, "learner.checkpoint_every": 2}}
+    options = {"lr_scheduler_type": "constant", "tina": {"cluster.dashboard_port": 0, "learner.checkpoint_every": 2}}
     first = grpo(checksum, max_steps=3, **options)
     first.train()
     third = (first.run_dir / "adapters/000003/adapter_model.safetensors").read_bytes()
@@ -202,7 +202,7 @@ def test_data_seed_orders_the_rows_and_seed_the_samples(grpo, sft):
 @pytest.mark.parametrize("make_rows", [list, iter])
 def test_the_asynchronous_trainer_samples_ahead(model, tmp_path, make_rows):
     sizes = {"per_device_train_batch_size": 8, "num_generations": 4, "max_completion_length": 8}
-    args = AsyncGRPOConfig(str(tmp_path), max_steps=8, max_staleness=2, tina={"cluster.page_port": 0}, **sizes)
+    args = AsyncGRPOConfig(str(tmp_path), max_steps=8, max_staleness=2, tina={"cluster.dashboard_port": 0}, **sizes)
     rows = make_rows([{"prompt": f"say {number}"} for number in range(6)])
     trainer = AsyncGRPOTrainer(model, checksum, args, rows, peft_config=LoraConfig())
     assert trainer.train().global_step == len(logged(trainer, "reward")) == 8

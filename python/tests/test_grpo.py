@@ -177,21 +177,21 @@ def test_evaluate_works_before_and_after_training(grpo):
 def test_more_workers_give_the_same_adapter_and_a_second_run_deletes_nothing(grpo, tmp_path):
     one = grpo()
     one.train()
-    two = grpo(tina={"rollout": {"workers": [{"device": "cpu"}] * 2}, "cluster.page_port": 0})
+    two = grpo(tina={"rollout": {"workers": [{"device": "cpu"}] * 2}, "cluster.dashboard_port": 0})
     two.train()
     assert one.run_dir != two.run_dir
     assert saved_adapter(one, tmp_path / "a") == saved_adapter(two, tmp_path / "b")
 
 
 def test_a_run_without_workers_says_what_it_waits_for(grpo, capfd):
-    trainer = grpo(tina={"rollout.workers": [], "cluster.start_timeout_s": 1, "cluster.page_port": 0})
+    trainer = grpo(tina={"rollout.workers": [], "cluster.start_timeout_s": 1, "cluster.dashboard_port": 0})
     with pytest.raises(RuntimeError, match="start_timeout_s"):
         trainer.train()
     assert "tina rollout-worker --run" in "".join(capfd.readouterr())
 
 
 def test_asynchronous_training_scores_every_step(grpo):
-    trainer = grpo(max_steps=5, save_steps=1, tina={"algorithm.max_staleness": 2, "cluster.page_port": 0})
+    trainer = grpo(max_steps=5, save_steps=1, tina={"algorithm.max_staleness": 2, "cluster.dashboard_port": 0})
     trainer.train()
     assert len(logged(trainer, "reward")) == 5
 

@@ -25,7 +25,7 @@ def reward(completion_ids, trainer_state, **kwargs):
         signal.pause()
     return [sum(ids) % 5 for ids in completion_ids]
 
-args = GRPOConfig(sys.argv[2], max_steps=9, max_completion_length=4, use_cpu=True, tina={"cluster.page_port": 0})
+args = GRPOConfig(sys.argv[2], max_steps=9, max_completion_length=4, use_cpu=True, tina={"cluster.dashboard_port": 0})
 trainer = GRPOTrainer(sys.argv[1], reward, args, [{"prompt": "a"}], peft_config=LoraConfig())
 signal.signal(signal.SIGINT, signal.default_int_handler)
 try:
@@ -45,7 +45,7 @@ def reward(completion_ids, trainer_state, **kwargs):
         input()
     return [sum(ids) % 5 for ids in completion_ids]
 
-tina = {"cluster.page_port": 0, "run.keep_every": 1}
+tina = {"cluster.dashboard_port": 0, "run.keep_every": 1}
 args = GRPOConfig(sys.argv[2], max_steps=9, max_completion_length=4, use_cpu=True, tina=tina)
 GRPOTrainer(sys.argv[1], reward, args, [{"prompt": "a"}], peft_config=LoraConfig()).train()
 """

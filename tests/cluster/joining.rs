@@ -335,7 +335,7 @@ fn with_mutual_tls_the_join_file_has_a_certificate_and_the_dashboard_needs_none(
         "cluster.tls_key=certs/coordinator.key",
         "cluster.tls_ca=certs/ca.pem",
         "cluster.tls_client_ca=certs/ca.pem",
-        &format!("cluster.page_port={port}"),
+        &format!("cluster.dashboard_port={port}"),
     ];
     let arguments: Vec<&str> = settings.iter().flat_map(|one| ["--set", one]).collect();
     let mut up = open_run(&bench, &arguments);

@@ -111,7 +111,7 @@ fn the_learner_stays_connected_when_a_batch_comes_with_held_out_examples() {
         "sampling.max_tokens=32",
         "data.held_out=64",
         "eval.every=1",
-        "eval.problems=1",
+        "eval.examples=1",
         "algorithm.max_resamples=0",
     ];
     let arguments: Vec<&str> = settings.iter().flat_map(|one| ["--set", one]).collect();

@@ -93,7 +93,7 @@ fn slow_scaling_to_three_workers_and_back_does_not_change_the_adapter() {
 fn slow_scaling_on_two_gpus_does_not_change_the_adapter() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
-    let settings = ["eval.problems=0", "sampling.max_tokens=4"];
+    let settings = ["eval.examples=0", "sampling.max_tokens=4"];
     assert_scaling_keeps_the_adapter(&bench, "cuda:0,cuda:1,cuda:1", &settings);
     bench.assert_no_gpu_faults();
 }

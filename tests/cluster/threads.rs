@@ -53,7 +53,7 @@ fn one_three_and_sixty_four_threads_train_the_same_adapter() {
             "algorithm.kl_beta=0.04",
             "learner.lr=1e-3",
             "learner.micro_batch_tokens=512",
-            "eval.problems=0",
+            "eval.examples=0",
         ];
         start(&bench, &name, command(&bench, &name, &settings))
             .finish()

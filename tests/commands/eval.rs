@@ -45,7 +45,7 @@ fn a_mixture_has_an_accuracy_for_each_dataset_even_if_their_files_have_one_name(
     let sources = "sources = [{source = 'easy/train.jsonl'}, {source = 'hard/train.jsonl'}]";
     let config = config.replace("source = \"problems.jsonl\"", sources);
     fs::write(bench.path("run.toml"), config).unwrap();
-    let sets = ["run.steps=1", "data.held_out=21", "eval.problems=21"];
+    let sets = ["run.steps=1", "data.held_out=21", "eval.examples=21"];
     let arguments: Vec<&str> = sets.iter().flat_map(|set| ["--set", set]).collect();
     let summary = bench.up("mixture", &arguments).finish().summary();
     let sources = summary["sources"].as_array().unwrap();

@@ -234,7 +234,7 @@ fn a_resumed_run_compares_a_key_under_either_name() {
     let bench = Bench::new();
     expect(
         &bench,
-        &format!("{TRAIN} --set reward.0.not_judged=zero --stop-after 2"),
+        &format!("{TRAIN} --set reward.0.unscored=zero --stop-after 2"),
         0,
         "",
     );

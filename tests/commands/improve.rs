@@ -39,8 +39,8 @@ fn train(bench: Bench, more: &[&str]) -> Bench {
 fn up(bench: &Bench, more: &[&str]) -> Ended {
     let sets = [
         "run.steps=40",
-        "warmup.steps=40",
-        "warmup.lr=2e-2",
+        "sft.steps=40",
+        "sft.lr=2e-2",
         "learner.lr=5e-3",
         "reward.0.pattern='^a$'",
     ];

@@ -22,7 +22,7 @@ kind = \"numeric\"
 weight = 2.0
 [[reward]]
 kind = \"length\"
-judge = \"numeric\"
+verifier = \"numeric\"
 ";
 
 #[test]

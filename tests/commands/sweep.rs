@@ -11,7 +11,7 @@ use tina_run::journal::JournalReader;
 
 use crate::fixtures::{Bench, Ended, FOR_GPUS, Up, tina};
 
-const COMMON: &str = "--set run.name=t --set run.steps=8 --set data.held_out=8 --set eval.problems=8 \
+const COMMON: &str = "--set run.name=t --set run.steps=8 --set data.held_out=8 --set eval.examples=8 \
                       --set learner.checkpoint_every=3 --set algorithm.prompts_per_step=4";
 
 /// Selects the reward that [`write_gated`] writes.

@@ -199,6 +199,6 @@ fn a_base_model_gets_a_config_that_trains() {
         printed.contains("Question: ") && printed.contains("\nAnswer:\n"),
         "{printed}"
     );
-    run("up t.toml --set run.steps=2 --set sft.steps=1 --set eval.problems=2");
+    run("up t.toml --set run.steps=2 --set sft.steps=1 --set eval.examples=2");
     assert_eq!(bench.steps("t").len(), 2);
 }

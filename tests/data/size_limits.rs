@@ -77,8 +77,8 @@ fn slow_init_data_and_up_share_one_cache() {
     let short = [
         "run.steps=1",
         "sft.steps=1",
-        "sft.ramp_steps=0",
-        "eval.problems=1",
+        "sft.warmup_steps=0",
+        "eval.examples=1",
         "cluster.listen='127.0.0.1:0'",
     ];
     let short = short.map(|set| ["--set", set]).concat();

@@ -116,7 +116,7 @@ fn every_reply_of_a_conversation_is_trained_on_and_nothing_else() {
     let text = r#"{"text": "Human: Room {n}?\n\nAssistant: Free.\n\nHuman: Sure?\n\nAssistant: Yes, it is."}"#;
     let shown = init(&bench, "a.jsonl", "", text);
     assert!(shown.contains("30 examples to train on"), "{shown}");
-    let one = "--set run.steps=1 --set sft.steps=1 --set algorithm.prompts_per_step=1 --set eval.problems=0 --overwrite";
+    let one = "--set run.steps=1 --set sft.steps=1 --set algorithm.prompts_per_step=1 --set eval.examples=0 --overwrite";
     // Each character is a token, and each reply has one more that ends it. This model's generation
     // prompt has no role, so the last reply begins with the 10 tokens of "assistant\n".
     for (all_turns, tokens) in [(true, 6 + 22), (false, 22)] {

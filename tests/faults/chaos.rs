@@ -233,13 +233,13 @@ const VICTIMS: [Victim; 3] = [Victim::Worker, Victim::Learner, Victim::Coordinat
 #[ignore = "slow; .ci/run runs it"]
 fn slow_in_lock_step_the_adapter_is_the_same_to_the_byte_wherever_a_process_is_killed() {
     // Settings for a run that begins with four SFT steps.
-    const WARMUP: &[&str] = &["--set", "warmup.steps=4", "--set", "sampling.max_tokens=16"];
+    const SFT: &[&str] = &["--set", "sft.steps=4", "--set", "sampling.max_tokens=16"];
     let bench = Bench::new();
-    let traffic = undisturbed(&bench, "whole", WARMUP);
+    let traffic = undisturbed(&bench, "whole", SFT);
     let whole = bench.final_adapter("whole");
     for victim in VICTIMS {
         let name = format!("killed-{victim:?}");
-        chaos(&bench, &name, WARMUP, victim, &traffic);
+        chaos(&bench, &name, SFT, victim, &traffic);
         assert!(
             bench.final_adapter(&name) == whole,
             "killing the {victim:?} changed the adapter"

@@ -25,7 +25,7 @@ use crate::fixtures::Bench;
 /// Two SFT steps, and two RL steps with a reference adapter. Old adapters and checkpoints are deleted.
 const SETTINGS: &str = "run.steps=4 sft.steps=2 run.keep_last=1 algorithm.kl_beta=0.1 \
     algorithm.prompts_per_step=2 algorithm.completions_per_prompt=3 learner.keep_checkpoints=2 \
-    sampling.max_tokens=16 eval.problems=2 eval.before=false cluster.page_port=0";
+    sampling.max_tokens=16 eval.examples=2 eval.before=false cluster.dashboard_port=0";
 const NAME: &str = "r";
 
 /// A folder with the local runs and the store.

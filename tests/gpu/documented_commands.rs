@@ -15,7 +15,7 @@ const GPU_PAGE: &str = include_str!("../../docs/gpu.md");
 
 /// Settings for a small run with a tiny model. The KL penalty keeps it training although all its
 /// answers are incorrect.
-pub(super) const SMALL: &str = "--set model.source=$PWD/model --set eval.problems=0 --set data.held_out=4 \
+pub(super) const SMALL: &str = "--set model.source=$PWD/model --set eval.examples=0 --set data.held_out=4 \
     --set data.system_prompt= --set sampling.max_tokens=4 --set algorithm.prompts_per_step=2 \
     --set algorithm.completions_per_prompt=2 --set algorithm.kl_beta=0.01 --set lora.rank=4 --set cluster.listen=127.0.0.1:0";
 

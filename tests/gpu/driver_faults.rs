@@ -7,7 +7,7 @@ use crate::fixtures::{Bench, ENDLESS, FOR_GPUS, Up};
 const SETS: [&str; 9] = [
     "run.steps=2",
     "learner.schedule_steps=2",
-    "eval.problems=0",
+    "eval.examples=0",
     "learner.device=cuda:0",
     "rollout.workers=[{device='cuda:0'}]",
     "sampling.max_tokens=4",

@@ -21,7 +21,7 @@ const TWO_GPUS: [&str; 6] = [
 const SMALL: [&str; 3] = [
     "--set=algorithm.prompts_per_step=2",
     "--set=sampling.max_tokens=4",
-    "--set=eval.problems=0",
+    "--set=eval.examples=0",
 ];
 const NOTE: &str = "PyTorch computes on";
 

@@ -13,7 +13,7 @@ use crate::fixtures::{Bench, Ended, FOR_GPUS};
 
 const SETS: [&str; 9] = [
     "run.steps=2",
-    "eval.problems=0",
+    "eval.examples=0",
     "learner.device=cuda:0",
     "rollout.workers=[{device='cuda:0'}]",
     "rollout.slots=8",
@@ -138,7 +138,7 @@ fn slow_weights_get_fewer_bits_beside_another_program_only_on_request() {
         "--set",
         "run.steps=1",
         "--set",
-        "eval.problems=0",
+        "eval.examples=0",
     ];
     let up_beside = |name: &str, taken: usize, more: &[&str]| {
         fs::write(&card, format!("{} 0 {taken}\n", std::process::id())).unwrap();

@@ -47,7 +47,7 @@ fn any_gpu_learns_a_step() {
     let bench = Bench::new();
     let settings = [
         "run.steps=1",
-        "eval.problems=0",
+        "eval.examples=0",
         "cluster.listen='127.0.0.1:0'",
         "learner.device=cuda:0",
         "rollout.workers=[{device='cuda:0'}]",

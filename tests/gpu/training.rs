@@ -41,7 +41,7 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
     // The two runs differ in `run.steps`, which would otherwise set the schedule's length.
     let schedule = format!("learner.schedule_steps={steps}");
     let learner = [
-        "eval.problems=0",
+        "eval.examples=0",
         "learner.device=cuda:0",
         &lr,
         &schedule,
@@ -111,7 +111,7 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
 fn slow_muon_trains_and_resumes_to_the_same_bytes_on_any_gpu() {
     let bench = Bench::new();
     let sets = [
-        "eval.problems=0",
+        "eval.examples=0",
         "learner.device=cuda:0",
         "learner.optimizer=muon",
         "learner.lr=1e-4",
@@ -138,7 +138,7 @@ fn a_model_with_four_bits_a_weight_learns_on_any_gpu() {
     let bench = Bench::new();
     let sets = [
         "run.steps=2",
-        "eval.problems=0",
+        "eval.examples=0",
         "model.dtype=q4_0",
         "learner.device=cuda:0",
         "sampling.max_tokens=4",

@@ -105,7 +105,7 @@ fn a_fork_imitates_the_same_episodes_as_its_parent() {
     let Some(bench) = bench() else { return };
     let options = [
         "--set=run.steps=3",
-        "--set=eval.problems=0",
+        "--set=eval.examples=0",
         "--set=environment.processes=4",
         "--set=algorithm.prompts_per_step=12",
         "--set=algorithm.advantage=maxrl",

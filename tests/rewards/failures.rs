@@ -53,7 +53,7 @@ fn up(bench: &Bench, name: &str, more: &[&str]) -> Up {
     let keys = [
         "run.steps=3",
         "algorithm.prompts_per_step=2",
-        "eval.problems=0",
+        "eval.examples=0",
     ];
     let as_argument = |word: &&str| {
         if word.contains('=') {
@@ -161,7 +161,7 @@ fn a_reward_that_fails_on_most_completions_survives_any_resume_and_shows_its_fir
         "--set=run.name=whole",
         "--set=run.steps=3",
     ];
-    let keys = ["algorithm.prompts_per_step=2", "eval.problems=0", PYTHON];
+    let keys = ["algorithm.prompts_per_step=2", "eval.examples=0", PYTHON];
     let keys = keys.map(|key| format!("--set={key}"));
     let whole = bench.run(&[&arguments[..], &keys.each_ref().map(String::as_str)].concat());
 

@@ -10,7 +10,7 @@ use tina_run::journal::JournalReader;
 use crate::fixtures::{Bench, Ended};
 
 const SMALL: &str = "--set run.name=r --set run.steps=4 --set algorithm.prompts_per_step=2 \
-    --set algorithm.completions_per_prompt=4 --set eval.every=1 --set cluster.page_port=0";
+    --set algorithm.completions_per_prompt=4 --set eval.every=1 --set cluster.dashboard_port=0";
 
 fn run(bench: &Bench, line: &str) -> Ended {
     let ended = bench.run(&Vec::from_iter(line.split_whitespace()));

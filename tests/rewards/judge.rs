@@ -100,7 +100,7 @@ fn a_resumed_run_does_not_ask_again() {
         verdict(question)
     });
     let mut sets = judge_by(&judge.url, &["slots=64"]);
-    sets.push("eval.problems=0".to_owned());
+    sets.push("eval.examples=0".to_owned());
     let mut up = bench.up("run", &settings(&sets));
     up.wait_for("a worker", |status| !status.workers.is_empty());
     let began = Instant::now();

@@ -43,7 +43,7 @@ fn short_run(keys: &[&str]) -> Vec<String> {
         "run.steps=2",
         "algorithm.prompts_per_step=2",
         "algorithm.completions_per_prompt=3",
-        "eval={problems=4, before=false, every=0}",
+        "eval={examples=4, before=false, every=0}",
     ];
     let keys = sizes.iter().chain(keys);
     keys.map(|key| format!("--set={key}")).collect()

@@ -288,7 +288,7 @@ fn an_edited_reward_gets_new_pass_rates_except_in_a_resumed_run() {
     let config = format!("{config}[[reward]]\nkind = 'python'\npath = 'reward.py'\n");
     fs::write(bench.path("run.toml"), config).unwrap();
     let up = |name: &str, more: &str| {
-        let sets = "--set run.steps=2 --set data.pass_rate=[0.2,1.0] --set eval.problems=0";
+        let sets = "--set run.steps=2 --set data.pass_rate=[0.2,1.0] --set eval.examples=0";
         succeed(
             &bench,
             &format!("up run.toml {sets} --set run.name={name} {more}"),
@@ -349,7 +349,7 @@ fn an_exported_adapter_knows_its_examples_under_another_instruction() {
     );
 
     let stage =
-        "--set run.name=next --set run.steps=1 --set eval.problems=10 --set lora.init_from=kept";
+        "--set run.name=next --set run.steps=1 --set eval.examples=10 --set lora.init_from=kept";
     let expected = "lora.init_from was trained on 6 of the 10 held-out";
     assert!(caveats(&bench, &format!("up run.toml {stage} {other}")).contains(expected));
     fs::remove_dir_all(bench.path("kept")).unwrap();

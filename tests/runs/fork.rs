@@ -9,7 +9,7 @@ use tina_run::journal::JournalReader;
 use crate::fixtures::{Bench, Ended};
 
 const SMALL: &str = "--set run.steps=6 --set algorithm.prompts_per_step=3 \
-    --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=16 --set cluster.page_port=0";
+    --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=16 --set cluster.dashboard_port=0";
 /// Only the last step has a checkpoint, so a fork from any other step must replay.
 const FEW_CHECKPOINTS: &str = "--set learner.checkpoint_every=100";
 

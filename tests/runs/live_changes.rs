@@ -11,7 +11,7 @@ use tina_run::journal::JournalReader;
 use crate::fixtures::{Bench, Ended, Up, signal};
 
 const SMALL: &str = "--set run.steps=6 --set learner.lr=0.01 --set algorithm.prompts_per_step=2 \
-    --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=4 --set cluster.page_port=0 \
+    --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=4 --set cluster.dashboard_port=0 \
     --set reward=[{kind='python',path='reward.py',per='completion',slots=1}]";
 
 const EXTERNAL: &str = "--set reward=[{kind='external',command=['python3','reward.py'],slots=2}]";
@@ -116,7 +116,7 @@ fn assert_second_version_follows(bench: &Bench, last_of_first: u64) {
 #[test]
 fn an_update_gives_the_adapter_of_a_fork_despite_a_replay_and_a_resume() {
     let bench = bench(&[2, 4]);
-    let options = "--set eval.problems=0 --set learner.checkpoint_every=100";
+    let options = "--set eval.examples=0 --set learner.checkpoint_every=100";
     let mut run = up(&bench, "r", &format!("{options} --stop-after 6"));
     wait_after(&bench, &mut run, 2);
     refused(&bench, "update --set run.seed=1", "--from RUN");
@@ -243,7 +243,7 @@ fn slow_a_reload_of_a_pipeline_leaves_no_score_of_the_old_program() {
 #[ignore = "slow; .ci/run runs it"]
 fn slow_the_old_scores_are_gone_when_a_reload_answers_during_a_step() {
     let bench = bench(&[]);
-    let options = "--set algorithm.max_staleness=3 --set run.steps=10000 --set eval.problems=0";
+    let options = "--set algorithm.max_staleness=3 --set run.steps=10000 --set eval.examples=0";
     let mut run = up(&bench, "r", options);
     run.wait_for_step(1);
     let learner = run.pids("learner")[0];

@@ -62,7 +62,7 @@ fn unfinished_completions_show_their_tokens_and_the_time_left() {
 fn slow_passes_that_outlast_the_progress_timeout_end_no_process() {
     let bench = with_long_context(300);
     let keys = format!(
-        "run.steps=1 data.system_prompt={} data.max_prompt_tokens=4000 data.held_out=0 eval.problems=0 \
+        "run.steps=1 data.system_prompt={} data.max_prompt_tokens=4000 data.held_out=0 eval.examples=0 \
          algorithm.prompts_per_step=1 algorithm.completions_per_prompt=2 algorithm.kl_beta=0.04 \
          learner.micro_batch_tokens=4096 cluster.heartbeat_ms=100 cluster.progress_timeout_s=1.5",
         "a".repeat(2000)

@@ -8,7 +8,7 @@ use tina_run::{journal::JournalReader, settings_history::SettingsHistory};
 
 use crate::fixtures::{Bench, Up};
 
-const PIPELINED: &str = "--set run.steps=6 --set algorithm.max_staleness=4 --set eval.problems=0 \
+const PIPELINED: &str = "--set run.steps=6 --set algorithm.max_staleness=4 --set eval.examples=0 \
     --set algorithm.completions_per_prompt=2 --set algorithm.max_resamples=2 \
     --set reward=[{kind='python',path='reward.py'}]";
 

@@ -8,7 +8,7 @@ use tina_run::journal::JournalReader;
 use crate::fixtures::{Bench, Ended, tina};
 
 const SMALL: &str = "--set run.name=r --set run.steps=4 --set algorithm.prompts_per_step=3 \
-    --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=16 --set cluster.page_port=0";
+    --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=16 --set cluster.dashboard_port=0";
 const PYTHON_REWARD: &str = "--set reward=[{kind='python',path='score.py'}]";
 
 fn up(bench: &Bench, options: &str) -> Ended {
@@ -67,7 +67,7 @@ fn a_finished_run_keeps_its_result_without_checkpoints_or_further_evaluations() 
     let bench = Bench::new();
     up(&bench, "").summary();
     fs::remove_dir_all(bench.path("runs/r/checkpoints")).unwrap();
-    up(&bench, "--resume --set eval.problems=0").summary();
+    up(&bench, "--resume --set eval.examples=0").summary();
     assert_eq!(evaluations(&bench), [(0, true), (4, true)]);
     let rebuilt = fs::read_dir(bench.path("runs/r/checkpoints")).unwrap();
     assert_eq!(rebuilt.count(), 0, "the steps were replayed");

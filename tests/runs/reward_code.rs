@@ -335,7 +335,7 @@ fn rescoring_finds_the_first_step_that_an_edited_advantage_function_changes() {
 fn slow_a_student_keeps_the_teacher_that_latest_was_at_its_start() {
     let bench = bench();
     let teach = |more: &str| {
-        let options = format!("--set run.keep_last=1 --set eval.problems=0 {more}");
+        let options = format!("--set run.keep_last=1 --set eval.examples=0 {more}");
         up(&bench, "teacher", &options).finish().summary();
     };
     teach("--stop-after 1");

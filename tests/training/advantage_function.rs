@@ -10,7 +10,7 @@ const OWN: &str = "--set algorithm.advantage_path=advantage.py";
 
 fn up(bench: &Bench, name: &str, options: &str) -> Ended {
     let line = format!(
-        "--set run.steps=3 --set algorithm.prompts_per_step=3 --set eval.problems=0 {options}"
+        "--set run.steps=3 --set algorithm.prompts_per_step=3 --set eval.examples=0 {options}"
     );
     bench
         .up(name, &Vec::from_iter(line.split_whitespace()))

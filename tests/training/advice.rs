@@ -42,7 +42,7 @@ def layout(completions, trainer_state, **kwargs):
 "#;
 
 const SHORT: &str = "run.name=a run.steps=8 learner.lr=1e-3 sampling.max_tokens=4 rollout.slots=64 \
-                     cluster.page_port=0";
+                     cluster.dashboard_port=0";
 
 struct Run {
     bench: Bench,
@@ -298,7 +298,7 @@ fn a_run_that_ends_for_lack_of_a_signal_suggests_a_fork_and_no_resume() {
 
 #[test]
 fn the_lowest_grade_is_not_solved() {
-    let settings = "eval.problems=0 run.max_steps_without_signal=3";
+    let settings = "eval.examples=0 run.max_steps_without_signal=3";
     let status = Run::new(&format!("{} {settings}", python(&["lowest_grade"]))).status();
     assert_eq!(status["end"]["reason"], "no_signal");
     assert_eq!(status["tail"][0]["accuracy"], Value::Null);

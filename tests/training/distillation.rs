@@ -12,7 +12,7 @@ const SHORT: [&str; 6] = [
     "--set",
     "run.steps=4",
     "--set",
-    "eval.problems=0",
+    "eval.examples=0",
     "--set",
     "reward=[{kind=\"regex\", pattern=\"x\", weight=0.0}]",
 ];

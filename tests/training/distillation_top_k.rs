@@ -6,7 +6,7 @@ use tina_proto::v1::StepMetrics;
 
 use crate::fixtures::Bench;
 
-const SETTINGS: &str = "run.steps=6 algorithm.prompts_per_step=6 eval.problems=0 sampling.max_tokens=6 \
+const SETTINGS: &str = "run.steps=6 algorithm.prompts_per_step=6 eval.examples=0 sampling.max_tokens=6 \
     learner.lr=1e-3 learner.micro_batch_tokens=64 teacher.source=teacher teacher.top_k=8";
 const PURE: &str = "reward.0.weight=0 algorithm.completions_per_prompt=1";
 

@@ -8,7 +8,7 @@ use tina_proto::v1::StepMetrics;
 use crate::fixtures::{Bench, FOR_GPUS};
 
 /// Self-imitation draws little from a small buffer, so a step has many prompts.
-const SETTINGS: &str = "run.steps=6 algorithm.prompts_per_step=12 eval.problems=0 sampling.max_tokens=4 \
+const SETTINGS: &str = "run.steps=6 algorithm.prompts_per_step=12 eval.examples=0 sampling.max_tokens=4 \
     sampling.regex=[a-e]1 learner.lr=1e-3 reward=[{kind='python',path='r.py'}] \
     algorithm.advantage=maxrl algorithm.self_imitation=0.5 algorithm.entropy_bonus=1.5";
 const GRADED: &str = "3 ** (ord('a') - ord(solution_str[0])) - 7 / 3";

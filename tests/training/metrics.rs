@@ -147,7 +147,7 @@ fn assert_in_line(line: &str, pattern: &str, value: Option<f64>) {
 fn train(bench: &Bench, settings: &str) -> (String, Vec<Value>) {
     fs::create_dir(bench.path("server")).unwrap();
     let settings = format!(
-        "run.name=a run.steps={STEPS} run.trackers=['wandb'] eval.problems=0 learner.lr=1e-4 cluster.page_port=0 \
+        "run.name=a run.steps={STEPS} run.trackers=['wandb'] eval.examples=0 learner.lr=1e-4 cluster.dashboard_port=0 \
          learner.checkpoint_every=4 algorithm.prompts_per_step=2 algorithm.completions_per_prompt=2 {settings}"
     );
     let mut command = tina();

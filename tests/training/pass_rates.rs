@@ -91,10 +91,10 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
     let sets = [
         "learner.schedule_steps=5",
         "data.pass_rate=[0.2, 0.8]",
-        "eval.problems=0",
+        "eval.examples=0",
         // The first step is SFT on completions that were sampled to measure pass rates.
-        "warmup.steps=1",
-        "warmup.from=own",
+        "sft.steps=1",
+        "sft.from=own",
     ];
     let sets = sets.map(|set| ["--set", set]).concat();
     let measured = || {
@@ -164,7 +164,7 @@ fn cached_pass_rates_with_unscored_completions_say_how_to_measure_again() {
     let sets = [
         "run.steps=1",
         "data.pass_rate=[0.2, 0.8]",
-        "eval.problems=0",
+        "eval.examples=0",
     ];
     let sets = sets.map(|set| ["--set", set]).concat();
     bench.up("first", &sets).finish().summary();

@@ -44,7 +44,7 @@ fn write_run(bench: &Bench, rows: &[Value], more: &str) {
         algorithm.prompts_per_step = 1
         algorithm.completions_per_prompt = 2
         cluster.listen = "127.0.0.1:0"
-        cluster.page_port = 0
+        cluster.dashboard_port = 0
     "#;
     fs::write(bench.path("run.toml"), [config, more].concat()).unwrap();
 }

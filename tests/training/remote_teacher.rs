@@ -31,7 +31,7 @@ for line in sys.stdin:
 pub(super) fn distill(bench: &Bench, name: &str, settings: &[&str]) -> Ended {
     let short = [
         "run.steps=1",
-        "eval.problems=0",
+        "eval.examples=0",
         "reward=[]",
         "algorithm.prompts_per_step=9",
         "algorithm.completions_per_prompt=2",

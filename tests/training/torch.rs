@@ -439,7 +439,7 @@ fn a_pipelined_worker_leaves_room_for_the_learner_and_is_preempted_if_that_is_no
         "--set=algorithm.completions_per_prompt=2",
         "--set=algorithm.kl_beta=0.01",
         "--set=sampling.max_tokens=128",
-        "--set=eval.problems=0",
+        "--set=eval.examples=0",
     ];
 
     let mut up = up_with_patch(&bench, "small", &options, &patch);
@@ -474,7 +474,7 @@ fn the_kv_cache_stops_growing_when_a_fallback_to_f32_has_taken_its_memory() {
         IN_F16,
         "--set=algorithm.prompts_per_step=2",
         "--set=sampling.max_tokens=128",
-        "--set=eval.problems=0",
+        "--set=eval.examples=0",
     ];
     let options = [&options[..], &ENDLESS].concat();
     let mut run = up_with_patch(&bench, "full", &options, FULL_IN_F32);

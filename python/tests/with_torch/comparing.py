@@ -38,7 +38,7 @@ def build(library, method, folder, output_dir, arguments, lora, **options):
     for name, weight in model.named_parameters():
         if "lora_B" in name:
             torch.nn.init.normal_(weight, std=0.01)
-    own = {"tina": {"cluster.page_port": 0}} if library is tina_rl else {"gradient_checkpointing": False}
+    own = {"tina": {"cluster.dashboard_port": 0}} if library is tina_rl else {"gradient_checkpointing": False}
     args = getattr(library, f"{method}Config")(str(output_dir / library.__name__), **COMMON, **own, **arguments)
     options.setdefault("processing_class", transformers.AutoTokenizer.from_pretrained(folder))
     return getattr(library, f"{method}Trainer")(model, args=args, **options)

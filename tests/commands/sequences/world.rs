@@ -19,7 +19,7 @@ const INSTRUCTIONS: [&str; 2] = ["", "Do: "];
 const OPENINGS: [&str; 2] = ["assistant", "bot"];
 const SMALL_RUN: &str = "--set algorithm.prompts_per_step=4 --set algorithm.completions_per_prompt=4 \
                          --set learner.schedule_steps=50 --set learner.warmup_steps=0 \
-                         --set run.max_steps_without_signal=0 --set cluster.page_port=0";
+                         --set run.max_steps_without_signal=0 --set cluster.dashboard_port=0";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Operation {

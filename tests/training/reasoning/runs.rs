@@ -103,7 +103,7 @@ fn init_keeps_thinking_on_and_sft_trains_every_reply_with_its_reasoning() {
         "sft.steps=1",
         "algorithm.prompts_per_step=1",
         "cluster.listen=127.0.0.1:0",
-        "cluster.page_port=0",
+        "cluster.dashboard_port=0",
     ];
     bench
         .up("sft", &sets.map(|set| ["--set", set]).concat())
@@ -193,7 +193,7 @@ fn slow_every_recipe_takes_a_step() {
         let config = format!(
             "extends = {recipe:?}\nrun.steps = 1\nmodel.source = 'model'\n\
              data = {{source = 'rows.jsonl', held_out = 2, max_prompt_tokens = 1024}}\n\
-             cluster = {{listen = '127.0.0.1:0', page_port = 0}}"
+             cluster = {{listen = '127.0.0.1:0', dashboard_port = 0}}"
         );
         fs::write(bench.path("run.toml"), config).unwrap();
         let name = recipe.file_stem().unwrap().to_str().unwrap();
@@ -297,7 +297,7 @@ fn a_custom_reward_gets_the_result_that_init_promises() {
         "--set=run.steps=1",
         "--set=sampling.max_tokens=4",
         "--set=cluster.listen=127.0.0.1:0",
-        "--set=cluster.page_port=0",
+        "--set=cluster.dashboard_port=0",
     ];
     bench.up("own", &short).finish().summary();
     assert_eq!(bench.steps("own")[0].reward_mean, 1.0);

@@ -19,7 +19,7 @@ const CONFIG: &str = r##"
     sampling.max_tokens = 8
     algorithm = {prompts_per_step = 1, completions_per_prompt = 2}
     eval = {every = 1, suite_dir = "."}
-    cluster = {listen = "127.0.0.1:0", page_port = 0}
+    cluster = {listen = "127.0.0.1:0", dashboard_port = 0}
     reward = [{kind = "regex", pattern = "#+ 12"}]
 "##;
 
@@ -335,7 +335,7 @@ fn unusable_suites_are_refused_before_training() {
         ("eval.suites=['aime24', 'aime24.jsonl']", "listed twice"),
         ("eval.suites=['held-out']", "remove it from eval.suites"),
         ("eval.suite_dir=typo", "correct eval.suite_dir"),
-        ("eval.problems=0", "along with the held-out examples"),
+        ("eval.examples=0", "along with the held-out examples"),
         ("eval.max_tokens=16200", "the longest prompt of aime24"),
     ] {
         let ended = attempt(&bench, "up run.toml", &["eval.suites=['aime24']", set]);

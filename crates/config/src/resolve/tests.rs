@@ -107,7 +107,7 @@ fn a_fork_has_the_settings_of_a_new_run_with_the_same_choices() {
 fn each_setting_has_its_origin() {
     use SettingOrigin::{Derived, File, Override, Parent};
 
-    let parent = from_file(REWARDS, "warmup.steps=2", Start::New);
+    let parent = from_file(REWARDS, "sft.steps=2", Start::New);
     let fork = from_file(REWARDS, "reward.0.weight=2", fork_of(&parent));
     let resumed = from_folder(&fork, "", Start::Resume(&fork));
     for settings in [fork, resumed] {

@@ -331,7 +331,7 @@ pub(super) mod tests {
         assert_eq!(synchronous.kv_cache, 32 * 3784 * 28_672);
         assert_eq!(synchronous.total, synchronous.fixed + synchronous.training);
 
-        let pipelined = peak(paper(&["algorithm.max_staleness=1", "eval.problems=0"]));
+        let pipelined = peak(paper(&["algorithm.max_staleness=1", "eval.examples=0"]));
         assert_eq!(pipelined.kv_cache, 2 * synchronous.kv_cache);
         assert_eq!(
             pipelined.total,

@@ -45,7 +45,7 @@ const LENGTH: &str = "
     weight = 2.0
     [[reward]]
     kind = \"length\"
-    judge = \"numeric\"
+    verifier = \"numeric\"
 ";
 
 /// Creates a one-token, on-policy completion at position `index` of a group.
@@ -126,19 +126,19 @@ fn unscored_rewards_are_skipped_or_zero_as_configured() {
     };
     assert_eq!(one(numeric), (total(false), 1));
     assert_eq!(
-        one(&format!("{numeric}not_judged = \"zero\"")),
+        one(&format!("{numeric}unscored = \"zero\"")),
         (total(true), 1)
     );
     assert_eq!(one(&format!("{numeric}weight = 0.0")), (total(true), 1));
     assert_eq!(
-        one(&format!("{numeric}not_judged = \"omit\"")),
+        one(&format!("{numeric}unscored = \"omit\"")),
         (total(true), 1)
     );
 }
 
 #[test]
 fn a_completion_whose_rewards_are_all_omitted_is_unscored() {
-    let scorer = scorer("[[reward]]\nkind = \"numeric\"\nnot_judged = \"omit\"");
+    let scorer = scorer("[[reward]]\nkind = \"numeric\"\nunscored = \"omit\"");
     let rewards = scorer.score_builtin(&view("7", &ReferenceAnswer::read("gold"), 1));
     assert!(!scorer.total(&rewards).judged);
 }
