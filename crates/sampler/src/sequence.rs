@@ -137,10 +137,6 @@ impl Sequence {
         self.uniforms.clone().next_uniform()
     }
 
-    pub(crate) fn has_grammar(&self) -> bool {
-        self.grammar.is_some()
-    }
-
     pub(crate) fn progress(&self) -> RunningSample {
         RunningSample {
             group_id: self.request.id,

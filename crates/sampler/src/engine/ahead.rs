@@ -1,5 +1,5 @@
-//! Decides when a GPU starts the next pass before this one's tokens are read. That pass can have neither
-//! drafts nor token masks, because the host derives both from those tokens.
+//! Decides when a GPU starts the next pass before this one's tokens are read. That pass can have no
+//! drafts, because the host derives them from those tokens.
 
 use tina_model::Device;
 
@@ -25,7 +25,7 @@ impl Engine {
     pub(super) fn can_run_ahead(&self, plan: &PassPlan) -> bool {
         let is_plain = |&(slot, _): &(usize, usize)| {
             let sequence = self.sequences[slot].as_ref();
-            sequence.is_some_and(|sequence| sequence.draft_limit() > 0 && !sequence.has_grammar())
+            sequence.is_some_and(|sequence| sequence.draft_limit() > 0)
         };
         matches!(self.decoder.device(), Device::Cuda(_))
             && self.cache.supports_prefix_caching()

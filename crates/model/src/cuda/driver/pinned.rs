@@ -1,6 +1,6 @@
 //! Page-locked host memory, whose copies run without the host waiting for the stream.
 
-use std::{ptr::NonNull, slice};
+use std::{ops::Range, ptr::NonNull, slice};
 
 use cudarc::driver::{CudaEvent, result};
 use tina_model_files::{ModelError, Result};
@@ -32,10 +32,6 @@ impl Pinned {
         Ok(Self { start, len, copied })
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.len
-    }
-
     /// Waits for the last copy, but not for any work after it.
     pub(crate) fn values(&mut self) -> Result<&mut [i32]> {
         self.copied.synchronize()?;
@@ -43,15 +39,25 @@ impl Pinned {
         Ok(unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.len) })
     }
 
-    /// Starts copying `values` to the start of `to`.
-    pub(crate) fn upload(&mut self, gpu: &Gpu, values: &[i32], to: &Buffer<i32>) -> Result<()> {
+    /// Starts copying these ranges of `values` to the same places in `to`.
+    pub(crate) fn upload(
+        &mut self,
+        gpu: &Gpu,
+        values: &[i32],
+        ranges: &[Range<usize>],
+        to: &Buffer<i32>,
+    ) -> Result<()> {
         assert!(values.len() <= to.len());
-        let staged = &mut self.values()?[..values.len()];
-        staged.copy_from_slice(values);
         let stream = gpu.stream()?;
-        // SAFETY: `to` is long enough, and `copied` keeps the host away until the copy has ended.
-        unsafe { result::memcpy_htod_async(to.at(0), staged, stream.cu_stream()) }?;
-        Ok(self.copied.record(stream)?)
+        let staging = self.values()?;
+        let started = ranges.iter().try_for_each(|range| {
+            let staged = &mut staging[range.clone()];
+            staged.copy_from_slice(&values[range.clone()]);
+            // SAFETY: `to` is long enough, and `copied` keeps the host away until the copy has ended.
+            unsafe { result::memcpy_htod_async(to.at(range.start), staged, stream.cu_stream()) }
+        });
+        self.copied.record(stream)?;
+        Ok(started?)
     }
 
     /// Starts copying the first `len` values of `from`.

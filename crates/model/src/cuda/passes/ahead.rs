@@ -3,21 +3,26 @@
 //!
 //! A queued pass is a guess. Its results are used for those sequences that the next call really
 //! continues, which batch invariance allows. If that call asks for anything else, it runs a new pass.
+//! Token masks depend on the previous token, so they are applied to the logits afterwards.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use tina_model_files::Result;
 
-use super::token_sampling::decode_sampled;
+use super::{
+    token_sampling::{PassOutput, decode_sampled},
+    workspace::Step,
+};
 use crate::{
     Adapter,
     cuda::{
-        Buffer, CudaAdapter, CudaModel, CudaPages, PassRows, RowRequest, driver::Pinned,
+        Buffer, CudaAdapter, CudaModel, CudaPages, Gpu, PassRows, RowRequest, driver::Pinned,
         prepare_adapter,
     },
     decoder::SamplingPass,
     kernels::distribution::{AllowedTokens, SampleSpec, Sampled},
     kv::{KvCache, SlotPlan},
+    lock,
 };
 
 /// The sampled tokens and log-probs of a pass. The GPU keeps its own copy for the next pass, because a
@@ -26,6 +31,16 @@ use crate::{
 struct Results {
     on_gpu: Buffer<i32>,
     on_host: Pinned,
+    /// The pass, for as long as the workspace has its logits.
+    step: Weak<Step>,
+}
+
+impl Results {
+    fn copy_from(&mut self, gpu: &Gpu, output: &PassOutput<'_>, rows: usize) -> Result<()> {
+        self.step = Arc::downgrade(output.step);
+        self.on_gpu.copy_from(output.sampled, 2 * rows)?;
+        self.on_host.download(gpu, &self.on_gpu, 2 * rows)
+    }
 }
 
 #[derive(Debug)]
@@ -65,13 +80,11 @@ impl QueuedPass {
     }
 }
 
-/// Returns the sampling parameters of a pass in which each sequence decodes one unconstrained token.
+/// Returns the sampling parameters of a pass in which each sequence decodes one token.
 fn plain_specs<'a>(pass: &'a SamplingPass<'_>) -> Option<&'a [SampleSpec]> {
     let specs = pass.sampling_params.as_deref()?;
-    let is_plain = pass.prompts.is_empty()
-        && pass.drafting == 0
-        && pass.tokens.len() == specs.len()
-        && specs.iter().all(|spec| spec.allowed == AllowedTokens::ALL);
+    let is_plain =
+        pass.prompts.is_empty() && pass.drafting == 0 && pass.tokens.len() == specs.len();
     is_plain.then_some(specs)
 }
 
@@ -90,12 +103,17 @@ impl CudaModel {
             .transpose()?;
         let specs = plain_specs(pass);
         let mut found = None;
-        if let Some(queued) = lookahead(cache)?.queued.take() {
+        if let Some(mut queued) = lookahead(cache)?.queued.take() {
             let is_same =
                 queued.adapter.as_ref().map(Arc::as_ptr) == adapter.as_ref().map(Arc::as_ptr);
-            match specs.and_then(|specs| queued.rows_of(cache, pass, specs)) {
-                Some(rows) if is_same => found = Some((queued.results, rows)),
-                _ => lookahead(cache)?.spare.push(queued.results),
+            let rows = specs.and_then(|specs| queued.rows_of(cache, pass, specs));
+            if let Some((specs, rows)) = specs.zip(rows)
+                && is_same
+                && self.apply_masks(&mut queued, &rows, specs)?
+            {
+                found = Some((queued.results, rows));
+            } else {
+                lookahead(cache)?.spare.push(queued.results);
             }
         }
         cache.forget_queued_rows();
@@ -114,7 +132,8 @@ impl CudaModel {
 
         let with_uniform = |(spec, uniform): (&SampleSpec, f64)| SampleSpec {
             uniform,
-            ..spec.clone()
+            distribution: spec.distribution,
+            allowed: AllowedTokens::ALL,
         };
         let next_specs: Vec<SampleSpec> =
             specs.iter().zip(next_uniforms).map(with_uniform).collect();
@@ -137,6 +156,34 @@ impl CudaModel {
                 .collect(),
         });
         Ok(Some(sampled))
+    }
+
+    /// Samples these `rows` of a queued pass again if `specs` have token masks. Returns false if another
+    /// pass has overwritten the logits.
+    fn apply_masks(
+        &self,
+        queued: &mut QueuedPass,
+        rows: &[usize],
+        specs: &[SampleSpec],
+    ) -> Result<bool> {
+        if specs.iter().all(|spec| spec.allowed == AllowedTokens::ALL) {
+            return Ok(true);
+        }
+        let state = lock(&self.state);
+        if queued.results.step.strong_count() == 0 {
+            return Ok(false);
+        }
+
+        let mut allowed = vec![&AllowedTokens::ALL; queued.rows.len()];
+        for (row, spec) in rows.iter().zip(specs) {
+            allowed[*row] = &spec.allowed;
+        }
+        let output = state.work.output(self.config.vocab_size)?;
+        output.constrain(&self.gpu, 0, &allowed)?;
+        queued
+            .results
+            .copy_from(&self.gpu, &output, allowed.len())?;
+        Ok(true)
     }
 
     /// Queues the pass after `pass`, whose tokens are in these `rows` of `earlier`. Returns `None` if there
@@ -186,6 +233,7 @@ impl CudaModel {
             None => Results {
                 on_gpu: Buffer::new(&self.gpu, words)?,
                 on_host: Pinned::new(&self.gpu, words)?,
+                step: Weak::new(),
             },
         };
 
@@ -200,11 +248,8 @@ impl CudaModel {
         };
         let (pages, spans) = cache.gpu_pages(&[], plan)?;
         self.run(pages, &spans, &rows, adapter, |output| {
-            results.on_gpu.copy_from(output.sampled, 2 * tokens.len())
+            results.copy_from(&self.gpu, output, tokens.len())
         })?;
-        results
-            .on_host
-            .download(&self.gpu, &results.on_gpu, 2 * tokens.len())?;
         Ok(results)
     }
 }

@@ -4,7 +4,7 @@
 //!   recurrent layers, which both share; `dropout`: LoRA dropout
 //! - `sampling`: prefill and decode passes; `workspace`: their buffers; `sampling_memory`: an estimate of
 //!   these; `graphs`: CUDA graphs for decode steps; `token_sampling`: samples tokens from logits;
-//!   `ahead`: queues the next decode step early
+//!   `inputs`: their upload; `ahead`: queues the next decode step early
 //! - `training`: training passes; `packed`: sequence packing; `vocabulary`: log-probs and their
 //!   gradient; `top_k`: the same for distillation; `backward` and `linear_backward`: the backward pass
 
@@ -13,6 +13,7 @@ mod backward;
 mod dropout;
 mod forward;
 pub(super) mod graphs;
+mod inputs;
 mod linear_backward;
 pub(super) mod mixers;
 mod packed;

@@ -89,9 +89,10 @@ impl CudaModel {
         } else {
             pass.run(weights)?;
         }
-        let at = [step.at.requests, step.at.logits, step.at.sampled];
-        token_sampling::resample_constrained(gpu, rows, at, self.config.vocab_size)?;
-        take(&state.work.output(self.config.vocab_size)?)
+        let output = state.work.output(self.config.vocab_size)?;
+        let allowed: Vec<_> = rows.requests.iter().map(RowRequest::allowed).collect();
+        output.constrain(gpu, rows.wanted.len() - allowed.len(), &allowed)?;
+        take(&output)
     }
 }
 

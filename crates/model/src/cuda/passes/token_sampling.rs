@@ -1,5 +1,8 @@
 //! Samples tokens on the GPU with the kernel `sample_tokens`, so that logits needn't be copied to the host.
 
+use std::sync::Arc;
+
+use super::workspace::Step;
 use crate::cuda::{
     CudaModel, PassRows,
     driver::{Buffer, Gpu},
@@ -26,7 +29,7 @@ pub(crate) enum RowRequest {
 }
 
 impl RowRequest {
-    fn allowed(&self) -> &AllowedTokens {
+    pub(crate) fn allowed(&self) -> &AllowedTokens {
         match self {
             Self::Sample(params) => &params.allowed,
             Self::Score(..) => &AllowedTokens::ALL,
@@ -79,6 +82,8 @@ pub(crate) fn words(rows: &PassRows<'_>, count: usize, logits: u64, vocab: usize
 
 /// The logits and sampled tokens of a pass. No other pass uses this memory at the same time.
 pub(crate) struct PassOutput<'a> {
+    /// The workspace drops this when the next pass begins.
+    pub(crate) step: &'a Arc<Step>,
     /// The logits, `[rows, vocab]`.
     pub(crate) logits: &'a Buffer<f32>,
     /// The token ID and log-prob of each row, `[rows, 2]`.
@@ -91,6 +96,22 @@ impl PassOutput<'_> {
     pub(crate) fn logits(&self, rows: usize, to: &mut Vec<f32>) -> Result<()> {
         to.resize(rows * self.vocab, 0.0);
         self.logits.read(0, to)
+    }
+
+    /// Masks the logits of the rows from `first` on and samples again, if any row uses constrained
+    /// decoding. The pass itself applies no mask, because its launches must stay the same for CUDA graphs.
+    pub(crate) fn constrain(
+        &self,
+        gpu: &Gpu,
+        first: usize,
+        allowed: &[&AllowedTokens],
+    ) -> Result<()> {
+        if allowed.iter().all(|one| **one == AllowedTokens::ALL) {
+            return Ok(());
+        }
+        mask_logits(gpu, self.logits.at(first * self.vocab), allowed, self.vocab)?;
+        let at = [self.step.at.requests, self.step.at.sampled];
+        launch(gpu, first + allowed.len(), at, self.vocab)
     }
 
     /// Copies one row's logits to a new buffer on the GPU.
@@ -171,24 +192,6 @@ impl CudaModel {
         launch(gpu, rows.len(), [requests.at(0), sampled.at(0)], vocab)?;
         read(&sampled, 0, rows.len())
     }
-}
-
-/// Masks the logits and samples again if any row uses constrained decoding. The pass itself applies
-/// no mask, because its launches must stay the same for CUDA graphs.
-pub(crate) fn resample_constrained(
-    gpu: &Gpu,
-    rows: &PassRows<'_>,
-    [requests, logits, sampled]: [u64; 3],
-    vocab: usize,
-) -> Result<()> {
-    let allowed: Vec<&AllowedTokens> = rows.requests.iter().map(RowRequest::allowed).collect();
-    if allowed.iter().all(|one| **one == AllowedTokens::ALL) {
-        return Ok(());
-    }
-    let unrequested = rows.wanted.len() - rows.requests.len();
-    let first = logits + (unrequested * vocab * size_of::<f32>()) as u64;
-    mask_logits(gpu, first, &allowed, vocab)?;
-    launch(gpu, rows.wanted.len(), [requests, sampled], vocab)
 }
 
 /// Masks out the tokens that constrained decoding doesn't allow, in each row of logits at the given

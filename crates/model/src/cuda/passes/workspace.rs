@@ -1,10 +1,12 @@
 //! The inputs and scratch buffers of sampling passes on a GPU.
 
+use std::sync::Arc;
+
 use half::bf16;
 
 use crate::cuda::{
     CudaModel, CudaPages, PassRows,
-    driver::{Buffer, Gpu, Pinned, address, resize_buffer},
+    driver::{Buffer, Gpu, address, resize_buffer},
     ops::{
         decode_attention::SPLIT_KEYS,
         flash_attention::QUERIES,
@@ -12,7 +14,7 @@ use crate::cuda::{
         linear_output::SQUARE_COLUMNS,
     },
     passes::token_sampling::{self, PassOutput},
-    passes::{sliced::slice_floats, training::Widths},
+    passes::{inputs::Inputs, sliced::slice_floats, training::Widths},
 };
 use crate::{
     cuda::passes::mixers::recurrent::{RecurrentRows, encode_sequence},
@@ -26,8 +28,9 @@ use tina_model_files::{ModelError, Result};
 pub(crate) struct Workspace {
     /// The inputs of a pass: positions, attention tiles, sampling parameters, token IDs, the rows
     /// that need logits, and page tables.
-    inputs: Option<Buffer<i32>>,
-    staging: Option<Pinned>,
+    inputs: Option<Inputs>,
+    /// The last pass. Its inputs and logits are intact for as long as this is kept.
+    last: Option<Arc<Step>>,
     /// The RoPE cosines and sines by position, `[tables, positions, rotary_dim / 2, 2]`. The key
     /// tables of all RoPE configurations come first, followed by the query tables if these differ.
     rope: Option<Buffer<f32>>,
@@ -204,8 +207,7 @@ fn row_positions(spans: &[Span<'_>]) -> Vec<i32> {
     positions
 }
 
-/// Appends each sequence's page table, padded to `table` entries. These are most of a decoding
-/// pass's inputs, and the GPU is idle meanwhile, so they are written only once.
+/// Appends each sequence's page table, padded to `table` entries.
 fn append_page_tables(spans: &[Span<'_>], table: usize, layers: usize, inputs: &mut Vec<i32>) {
     inputs.reserve_exact(spans.len() * table);
     for span in spans {
@@ -264,6 +266,7 @@ impl Workspace {
         pass_rows: &PassRows<'_>,
         lora_cols: usize,
     ) -> Result<Step> {
+        self.last = None;
         let (gpu, config) = (&*model.gpu, &model.config);
         let PassRows { tokens, wanted, .. } = pass_rows;
         let (rows, count) = (padded(tokens.len()), padded(wanted.len()));
@@ -300,11 +303,11 @@ impl Workspace {
         let starts = [tiles, sequences, sampling_params, ids, which].map(&mut add);
         let tables_start = inputs.len();
         append_page_tables(spans, table, pages.layers, &mut inputs);
-        let inputs_at = self.upload(gpu, &inputs)?;
+        let inputs_at = self.upload(gpu, inputs, tables_start)?;
         let address_of = |start: usize| inputs_at + (start * size_of::<i32>()) as u64;
         let [tiles, sequences, requests, tokens, which] = starts.map(address_of);
         let tables = address_of(tables_start);
-        Ok(Step {
+        let step = Step {
             rows,
             decoding,
             has_drafts: pass_rows.drafting > 0,
@@ -327,27 +330,25 @@ impl Workspace {
                 rope: self.rope_tables(model, longest(spans))?,
                 ..at
             },
-        })
+        };
+        self.last = Some(Arc::new(step));
+        Ok(step)
     }
 
     /// Starts copying the inputs to the GPU, and returns their address there.
-    fn upload(&mut self, gpu: &Gpu, inputs: &[i32]) -> Result<u64> {
-        let room = inputs.len().next_power_of_two();
-        let at = resize_buffer(gpu, &mut self.inputs, room)?;
-        let staging = match &mut self.staging {
-            Some(staging) if staging.len() >= room => staging,
-            other => other.insert(Pinned::new(gpu, room)?),
+    fn upload(&mut self, gpu: &Gpu, words: Vec<i32>, tables: usize) -> Result<u64> {
+        let inputs = match self.inputs.take().filter(|held| held.len() >= words.len()) {
+            Some(inputs) => inputs,
+            None => Inputs::new(gpu, words.len().next_power_of_two())?,
         };
-        if let Some(buffer) = &self.inputs {
-            staging.upload(gpu, inputs, buffer)?;
-        }
-        Ok(at)
+        self.inputs.insert(inputs).upload(gpu, words, tables)
     }
 
     /// Returns the logits and sampled tokens of the last pass.
     pub(crate) fn output(&self, vocab: usize) -> Result<PassOutput<'_>> {
         let none = || ModelError::OutOfRange("no sampling pass has run yet".into());
         Ok(PassOutput {
+            step: self.last.as_ref().ok_or_else(none)?,
             logits: self.logits.as_ref().ok_or_else(none)?,
             sampled: self.sampled.as_ref().ok_or_else(none)?,
             vocab,

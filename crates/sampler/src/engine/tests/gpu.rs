@@ -161,3 +161,47 @@ fn a_queued_pass_survives_the_passes_of_another_engine() -> Result<(), String> {
         assert_eq!(both.map(|mut fixture| fixture.completions()), expected);
     })
 }
+
+/// A queued pass gets its token masks afterwards, unless another engine has overwritten its logits.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn constrained_passes_are_queued_and_change_no_bit() -> Result<(), String> {
+    with_gpu(|| {
+        let decoder = decoder();
+        let grammars = Arc::new(GrammarCompiler::new(&grammar::letters(&decoder)));
+        let start = |slots| {
+            let options = EngineOptions {
+                grammars: Some(Arc::clone(&grammars)),
+                draft_tokens: 0,
+                ..options(slots)
+            };
+            let mut fixture = EngineFixture::with(&decoder, options);
+            let constrained = SamplingParams {
+                form: Grammar::to_wire(Some(Grammar::regex("([a-c][x-z]){2,5}").unwrap())),
+                ..params(12)
+            };
+            fixture.sample(1, &[0, 1, 2], constrained);
+            fixture.sample(2, &[0], params(1));
+            fixture
+        };
+        // While a sample waits for a slot, nothing is queued.
+        let expected = start(1).completions();
+        assert_eq!(launches_of("gather_tokens"), 0);
+
+        let before = launches_of("embedding");
+        assert_eq!(start(4).completions(), expected);
+        let longest = expected.values().map(|(tokens, _)| tokens.len()).max();
+        let passes = launches_of("embedding") - before;
+        assert!(Some(passes - 1) <= longest, "{passes} for {longest:?}");
+        assert!(launches_of("gather_tokens") + 3 >= passes);
+
+        let mut both = [4, 4].map(start);
+        both[0].step();
+        for _ in 0..12 {
+            both.iter_mut().for_each(EngineFixture::step);
+        }
+        for mut fixture in both {
+            assert_eq!(fixture.completions(), expected);
+        }
+    })
+}
