@@ -79,8 +79,5 @@ pub(crate) fn open_run(argument: &Path, model: Option<&str>) -> Result<Run, Fail
 
 /// Checks that the programs, API keys and sandboxes of a config are there, before a model is loaded.
 pub(crate) async fn check_rewards(config: &RunConfig, file: &Path) -> Result<(), Failure> {
-    for note in tina_scoring::readiness::check_rewards(config, file).await? {
-        eprintln!("note: {note}");
-    }
-    Ok(())
+    Ok(tina_scoring::readiness::check_rewards(config, file).await?)
 }

@@ -17,7 +17,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct RecordedSettings {
     pub(crate) config: RunConfig,
-    /// The tokens on which `learner.max_policy_change` was measured. Earlier releases recorded none.
+    /// The tokens on which `learner.max_policy_change` was measured. A rebuilt batch has none.
     pub(crate) probe: Vec<u32>,
 }
 

@@ -55,7 +55,7 @@ pub struct TrainSettings {
     pub sft_lr: f64,
     pub sft_min_lr_ratio: f64,
     /// The number of learning rate warm-up steps at the start of SFT.
-    pub sft_ramp_steps: u64,
+    pub sft_warmup_steps: u64,
     pub sft_gradient_filter: f32,
     /// The teacher for on-policy distillation, if the run has one.
     pub teacher: Option<TeacherSettings>,
@@ -174,7 +174,7 @@ impl TrainSettings {
         let stages = config.stage_schedule();
         let has_teacher = config.has_teacher();
         let has_reference_adapter = config.has_reference_adapter();
-        let sft_ramp_steps = config.sft_warmup_steps();
+        let sft_warmup_steps = config.sft_warmup_steps();
         let RunConfig {
             algorithm, learner, ..
         } = config;
@@ -200,7 +200,7 @@ impl TrainSettings {
             eval_every: config.eval.every,
             schedule_start,
             sft_lr: sft_peak_lr,
-            sft_ramp_steps,
+            sft_warmup_steps,
             sft_gradient_filter: config.sft.gradient_filter as f32,
             sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
@@ -281,7 +281,7 @@ impl TrainSettings {
     /// Returns the learning rate of an SFT step: a linear warm-up multiplied by a linear decay.
     fn sft_lr_at(&self, step: u64) -> f64 {
         let progress = step as f64 / (self.stages.sft_steps - 1).max(1) as f64;
-        let ramp = (step + 1) as f64 / (self.sft_ramp_steps + 1) as f64;
+        let ramp = (step + 1) as f64 / (self.sft_warmup_steps + 1) as f64;
         ramp.min(1.0) * self.sft_lr * (1.0 - (1.0 - self.sft_min_lr_ratio) * progress)
     }
 }
@@ -400,7 +400,7 @@ memory_mb = 5
     #[test]
     fn the_sft_learning_rate_rises_during_its_ramp() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
-        (train.stages.sft_steps, train.sft_ramp_steps) = (12, 3);
+        (train.stages.sft_steps, train.sft_warmup_steps) = (12, 3);
         train.schedule_start = 12;
         (train.sft_lr, train.sft_min_lr_ratio) = (1.0, 1.0);
         let rates = [0, 1, 2, 3, 11].map(|version| train.optimizer(version).lr());

@@ -179,10 +179,9 @@ def test_sft_resumes_on_longer_rows_and_a_failed_attempt_changes_nothing(sft):
     assert logged(resumed, "num_tokens") == [6, 20]
 
 
-def test_a_run_of_a_release_without_batches_keeps_its_seed(grpo):
+def test_a_run_without_batches_keeps_its_seed(grpo):
     first = grpo(max_steps=1, seed=7)
     first.train()
-    # Those releases took the run's seed from data_seed.
     (first.run_dir / "inputs/batches.json").unlink()
     assert grpo(max_steps=2, data_seed=7).train(resume_from_checkpoint=True).global_step == 2
 

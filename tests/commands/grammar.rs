@@ -286,7 +286,4 @@ fn a_near_miss_names_what_works() {
     ] {
         expect(&bench, line, 2, words);
     }
-
-    let both = "drive run.toml --set eval.problems=1 --set eval.examples=2";
-    expect(&bench, both, 1, "names of the same key");
 }

@@ -1,6 +1,6 @@
 //! Tests the `code` reward in the commands that use it. `crates/scoring/src/sandbox` tests how code is run.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Output};
+use std::{fs, os::unix::fs::PermissionsExt as _, process::Output};
 
 use serde_json::{Value, json};
 
@@ -71,21 +71,6 @@ fn a_system_that_forbids_namespaces_is_told_how_to_allow_them() {
     let refused = score_without_bubblewrap(&bench, &reward);
     let error = String::from_utf8_lossy(&refused.stderr);
     assert!(error.contains("bwrap-userns-restrict"), "{error}");
-}
-
-#[test]
-fn a_config_that_names_the_old_script_gets_the_share_of_tests() {
-    let bench = Bench::new();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/rewards/unit_tests.py");
-    let reward = format!(
-        "kind = 'external'\nname = 'tests'\ncommand = {}",
-        json!([interpreter(), script])
-    );
-    let output = score_without_bubblewrap(&bench, &reward);
-    let notes = String::from_utf8_lossy(&output.stderr);
-    assert!(notes.contains("replaced by the built-in reward"), "{notes}");
-    let score: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(score["rewards"]["tests"], 0.5);
 }
 
 #[test]

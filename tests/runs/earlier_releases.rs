@@ -6,31 +6,35 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{BufRead as _, BufReader},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
 use serde_json::Value;
 use tina_base::digest::sha256;
-use tina_data::{Dataset, PromptRenderer, legacy};
+use tina_data::{Dataset, PromptRenderer};
 use tina_model::ModelSource;
-use tina_run::open::{Overrides, Run};
+use tina_run::{
+    examples::{self, EarlierExamples},
+    open::{Overrides, Run},
+};
 
 use crate::fixtures::{Bench, tina};
 
 /// The commits whose files were recorded. a161531 precedes the first release, and has journal version 3.
 /// No files were recorded for the releases 344026d and bea0253. They wrote the same format versions as 1bca4a3c.
-const RELEASES: [&str; 7] = [
-    "a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406", "f375c287",
+const RELEASES: [&str; 8] = [
+    "a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406", "f375c287", "5abd0f2f",
 ];
 /// The releases that had `run.store` and the Tinker API.
-const WITH_STORES: [&str; 6] = [
-    "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406", "f375c287",
+const WITH_STORES: [&str; 7] = [
+    "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406", "f375c287", "5abd0f2f",
 ];
 /// The releases whose runs have copies of their chat template and held-out examples.
-const WITH_RECORDS: [&str; 3] = ["1c886022", "96bbb406", "f375c287"];
+const WITH_RECORDS: [&str; 4] = ["1c886022", "96bbb406", "f375c287", "5abd0f2f"];
 /// The releases with a recorded fork, and a pipeline that was killed.
-const WITH_FORKS: [&str; 2] = ["96bbb406", "f375c287"];
+const WITH_FORKS: [&str; 3] = ["96bbb406", "f375c287", "5abd0f2f"];
 
 /// A temporary copy of the files that an earlier release wrote.
 struct Stored(tempfile::TempDir);
@@ -66,6 +70,33 @@ impl Stored {
     fn json(&self, arguments: &[&str]) -> Value {
         let printed = self.run(arguments);
         serde_json::from_str(printed.lines().last().unwrap()).unwrap()
+    }
+
+    /// Makes the paths in a run's config lead into this copy, and returns the path of that config.
+    fn relocate(&self, run: &str) -> String {
+        let config = format!("runs/{run}/config.toml");
+        let here = self.0.path().to_str().unwrap();
+        let text = fs::read_to_string(self.0.path().join(&config)).unwrap();
+        let text = text
+            .replace("/tmp/project", here)
+            .replace("/data/project", here);
+        fs::write(self.0.path().join(&config), text).unwrap();
+        config
+    }
+
+    fn config(&self, run: &str) -> toml::Table {
+        let path = self.0.path().join(format!("runs/{run}/config.toml"));
+        fs::read_to_string(path).unwrap().parse().unwrap()
+    }
+
+    /// Forks a run from its first step and then resumes it, both with the config in its folder.
+    fn fork_and_resume(&self, run: &str, steps: u64, more: &[&str]) {
+        let config = self.relocate(run);
+        let from = format!("--from={run}@1");
+        for flags in [&[&from, "--set=run.name=fork"][..], &["--resume"]] {
+            let summary = self.json(&[&["up", &config, "--json"], flags, more].concat());
+            assert_eq!(summary["steps"], steps, "{run} {flags:?}");
+        }
     }
 
     /// Starts a server, and stops it as soon as it has printed its address.
@@ -307,7 +338,11 @@ fn a_fork_of_a_release_is_resumed_and_forked_again() {
 /// Each run was stopped after two of its four steps.
 #[test]
 fn sft_exploration_and_distillation_of_a_release_are_resumed_and_forked() {
-    let stored = Stored::of("f375c287");
+    check_methods(&Stored::of("f375c287"));
+    check_methods(&Stored::of("5abd0f2f"));
+}
+
+fn check_methods(stored: &Stored) {
     for run in ["sft", "exploring", "distilled"] {
         let config = format!("{run}.toml");
         let from = format!("{run}@1");
@@ -349,6 +384,106 @@ fn a_run_of_every_release_is_forked_and_stays_as_it_is() {
         after.retain(|path, _| before.contains_key(path));
         assert!(after == before, "{release}: files have changed");
     }
+}
+
+#[test]
+fn a_run_of_every_release_is_forked_and_resumed_with_the_config_that_it_stored() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        stored.fork_and_resume("killed", 12, &[]);
+        assert_eq!(
+            stored.config("fork")["sft"],
+            stored.config("killed")["sft"],
+            "{release}"
+        );
+    }
+}
+
+#[test]
+fn a_run_that_was_configured_with_former_names_keeps_their_values_and_its_examples() {
+    let stored = Stored::of("former-names");
+    let examples = stored
+        .0
+        .path()
+        .join("runs/renamed/prepared-examples.jsonl.gz");
+    let inode = || fs::metadata(&examples).unwrap().ino();
+    let before = inode();
+
+    let refused = stored.command(&["up", "renamed.toml", "--resume"]).output();
+    let said = String::from_utf8(refused.unwrap().stderr).unwrap();
+    assert!(said.contains("warmup: unknown section"), "{said}");
+
+    stored.fork_and_resume("renamed", 4, &[]);
+    assert_eq!(inode(), before);
+    for config in ["renamed", "fork"].map(|run| stored.config(run)) {
+        for (key, value) in [
+            ("sft.steps", "1"),
+            ("sft.warmup_steps", "1"),
+            ("data.constraint_field", r#""form""#),
+            ("eval.examples", "3"),
+            ("reward.0.unscored", r#""zero""#),
+            ("reward.1.verifier", r#""boxed""#),
+            ("cluster.dashboard_port", "0"),
+        ] {
+            let found = tina_config::value_at(&config, key).map(ToString::to_string);
+            assert_eq!(found.as_deref(), Some(value), "{key}");
+        }
+    }
+
+    let changed = [
+        "up",
+        "runs/renamed/config.toml",
+        "--resume",
+        "--set=reward.0.unscored=skip",
+    ];
+    let said = String::from_utf8(stored.command(&changed).output().unwrap().stderr).unwrap();
+    assert!(
+        said.contains(r#"reward.0.unscored: was "zero", is "skip""#),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_run_keeps_the_pass_rates_that_it_has_measured() {
+    let stored = Stored::of("former-names");
+    let measurements = || {
+        fs::read_dir(stored.0.path().join("runs/pass-rates"))
+            .unwrap()
+            .count()
+    };
+    stored.fork_and_resume("filtered", 4, &[]);
+    assert_eq!(measurements(), 1);
+}
+
+#[test]
+fn a_run_that_named_the_copied_test_script_goes_on_with_the_reward_that_stood_for_it() {
+    let stored = Stored::of("former-names");
+    let unisolated = "--set=reward.1.sandbox=none";
+    stored.fork_and_resume("scripted", 4, &[unisolated]);
+    for run in ["scripted", "fork"] {
+        let reward = &stored.config(run)["reward"][1];
+        let found = ["kind", "name", "partial"].map(|key| reward[key].to_string());
+        assert_eq!(found, [r#""code""#, r#""tests""#, "true"], "{run}");
+    }
+
+    fs::remove_file(stored.0.path().join("unit_tests.py")).unwrap();
+    let longer = [
+        "up",
+        "runs/scripted/config.toml",
+        "--resume",
+        "--json",
+        "--set=run.steps=5",
+    ];
+    assert_eq!(stored.json(&longer)["steps"], 5);
+}
+
+#[test]
+fn an_edited_test_script_stays_a_program() {
+    let stored = Stored::of("former-names");
+    fs::write(stored.0.path().join("unit_tests.py"), "print('mine')").unwrap();
+    stored.relocate("scripted");
+    let run = Run::open(&stored.0.path().join("runs/scripted"), Overrides::default()).unwrap();
+    assert_eq!(run.config().reward[1].kind.as_str(), "external");
 }
 
 #[test]
@@ -445,6 +580,7 @@ fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
     check_improvement(&Stored::of("1c886022"));
     check_improvement(&Stored::of("96bbb406"));
     check_improvement(&Stored::of("f375c287"));
+    check_improvement(&Stored::of("5abd0f2f"));
 }
 
 fn check_improvement(stored: &Stored) {
@@ -490,10 +626,16 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
     let source: ModelSource = config.model.source.parse().unwrap();
     let mut model = tina_model::open_text(&source).unwrap();
     let renderer = PromptRenderer::new(&config, &mut model).unwrap();
-    let earlier = Dataset::read(&config, &renderer, &legacy::RELEASE_344026D, &|_| {});
+    let earlier = Dataset::read(
+        &config,
+        &renderer,
+        examples::options_named("344026d"),
+        &|_| {},
+    );
     let earlier = earlier.unwrap().digest();
-    let again = |begun_with| {
-        let data = Dataset::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();
+    let again = |digest| {
+        let begun_with = EarlierExamples { file: None, digest };
+        let data = examples::load(&config, &renderer, &|_| {}, begun_with).unwrap();
         // `tina eval --against` sends these held-out examples to another model, so their prompts
         // must match too.
         let problems = data

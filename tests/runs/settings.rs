@@ -14,7 +14,7 @@ const CONFIG: &str = "
     sampling.max_tokens = 16
     algorithm = { prompts_per_step = 2, completions_per_prompt = 4 }
     learner.lr = 2e-2
-    cluster = { listen = '127.0.0.1:0', page_port = 0 }
+    cluster = { listen = '127.0.0.1:0', dashboard_port = 0 }
 ";
 const REGEX: &str = "reward = [{ kind = 'regex', pattern = '[a-d]' }]";
 const ACCURACY: &str = "reward = [{ kind = 'accuracy' }]";
@@ -35,30 +35,6 @@ fn stored(bench: &Bench, name: &str) -> RunConfig {
     config.run.name.clear();
     config.run.dir.clear();
     config
-}
-
-#[test]
-fn a_run_s_config_has_the_documented_names_and_may_have_the_older_ones() {
-    let bench = Bench::new();
-    write_config(&bench, ACCURACY);
-    up(&bench, "run.toml --set run.steps=1 --set eval.problems=0").summary();
-
-    let path = bench.path("runs/r/config.toml");
-    let mut text = fs::read_to_string(&path).unwrap();
-    for [documented, older] in [
-        ["\n[sft]\nsteps = 0\n", "\n[warmup]\nsteps = 0\n"],
-        ["\ndashboard_port = 0", "\npage_port = 0"],
-        ["\nunscored = ", "\nnot_judged = "],
-        ["\nexamples = 0", "\nproblems = 0"],
-    ] {
-        assert!(text.contains(documented), "{documented}: {text}");
-        text = text.replace(documented, older);
-    }
-    assert!(!text.contains("ramp_steps"), "{text}");
-
-    fs::write(path, text).unwrap();
-    let resumed = up(&bench, "runs/r/config.toml --resume --set run.steps=2");
-    assert_eq!(resumed.summary()["steps"], 2);
 }
 
 fn assert_refused(ended: &Ended, words: &str) {

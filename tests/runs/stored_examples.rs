@@ -3,10 +3,13 @@
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path, process::Command};
 
 use serde_json::Value;
-use tina_data::{Dataset, EarlierExamples, PromptRenderer};
+use tina_data::PromptRenderer;
 use tina_model::{ModelSource, TemplateDialect, open_text, open_text_in_dialect};
 use tina_prepare::load_config;
-use tina_run::folder::EXAMPLES_FILE;
+use tina_run::{
+    examples::{self, EarlierExamples},
+    folder::EXAMPLES_FILE,
+};
 
 use crate::fixtures::{Bench, Ended};
 
@@ -141,7 +144,7 @@ fn the_first_format_is_used_unless_a_setting_asks_for_other_examples() {
             file: Some(&file),
             digest: None,
         };
-        let data = Dataset::for_run(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
+        let data = examples::load(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
         assert!(
             data.train()
                 .all(|prompt| prompt.id.starts_with("stored") == is_kept),
@@ -197,14 +200,14 @@ fn a_run_whose_release_repaired_its_rows_keeps_them_when_it_reads_the_file_again
         ];
         let config = load_config(&bench.path("old.toml"), &sets.map(str::to_owned)).unwrap();
         let source = ModelSource::Folder(tests.join("stored/96bbb406/model"));
-        let base_model = open_text_in_dialect(&source, TemplateDialect::Legacy).unwrap();
+        let base_model = open_text_in_dialect(&source, TemplateDialect::Minijinja).unwrap();
         let mut model = base_model.clone();
         let renderer = PromptRenderer::new(&config, &mut model).unwrap();
         let earlier = EarlierExamples {
             file: Some(&bench.path(file)),
             digest: Some(DIGEST),
         };
-        let data = Dataset::for_run(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
+        let data = examples::load(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
         let data = data.with_suites(&config, &base_model).unwrap();
 
         assert_eq!(data.suites_len(), 8);

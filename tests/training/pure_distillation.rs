@@ -215,9 +215,10 @@ fn only_rows_with_answers_are_held_out_and_measured() {
         assert!(learner.grad_norm > 0.0);
     }
 
-    // Such a config has always skipped these rows.
-    let earlier = "data run.toml --set data.bad_rows=skip --set algorithm.completions_per_prompt=2";
-    assert_has(&output(&bench, earlier, 0), &["total: 8 to train on"]);
+    // A row without an answer is no bad row.
+    let skipping =
+        "data run.toml --set data.bad_rows=skip --set algorithm.completions_per_prompt=2";
+    assert_has(&output(&bench, skipping, 0), &["total: 20 to train on"]);
 
     // An answer may be missing, but not unreadable.
     let rows = fs::read_to_string(bench.path("rows.jsonl")).unwrap();

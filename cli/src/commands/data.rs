@@ -7,7 +7,8 @@ use tina_base::device::DeviceName;
 use tina_chat::ReplyCheck;
 use tina_config::{RunConfig, overrides_with_devices};
 use tina_data::{
-    DataReport, Dataset, GUESSED_ENCODING_NOTE, PromptRenderer, ReferenceReport, SourceReport,
+    DataReport, Dataset, GUESSED_ENCODING_NOTE, PromptRenderer, ReaderOptions, ReferenceReport,
+    SourceReport,
 };
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_prepare::load_config;
@@ -116,7 +117,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 
 /// Loads a config's dataset, and prints the progress of a long read.
 pub(super) fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Dataset, Failure> {
-    Ok(Dataset::read_again(config, renderer, &print_note, None)?)
+    let options = &ReaderOptions::DEFAULT;
+    Ok(Dataset::read(config, renderer, options, &print_note)?)
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "the signature of a callback")]

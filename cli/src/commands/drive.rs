@@ -2,7 +2,6 @@
 //! Standard input and output carry the protocol of [`Caller`], as JSON lines.
 
 use std::{
-    collections::BTreeMap,
     fs,
     io::{self, BufRead as _, Write as _},
     path::PathBuf,
@@ -10,7 +9,7 @@ use std::{
 };
 
 use tina_base::threads;
-use tina_config::{Settings, documented_key};
+use tina_config::Settings;
 use tina_coordinator::{
     CoordinatorOptions, RunEvent, StopRequests,
     caller::{
@@ -56,24 +55,9 @@ enum DriveError {
     Batches { path: PathBuf, source: io::Error },
     #[error("the run's latest state is not in run.store: {reason}")]
     Unsaved { reason: String },
-    #[error("{0} and {1} are names of the same key; give only one of them")]
-    BothNames(String, String),
 }
 
 impl Args {
-    /// The overrides come from one dictionary, so none is meant to replace another.
-    fn check_names(&self) -> Result<(), DriveError> {
-        let mut spellings = BTreeMap::new();
-        for (key, _) in self.sets.iter().filter_map(|set| set.split_once('=')) {
-            if let Some(other) = spellings.insert(documented_key(key), key)
-                && other != key
-            {
-                return Err(DriveError::BothNames(other.to_owned(), key.to_owned()));
-            }
-        }
-        Ok(())
-    }
-
     fn caller_options(&self) -> Result<CallerOptions, Failure> {
         let mut options = CallerOptions {
             batches: None,
@@ -102,7 +86,6 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 }
 
 async fn drive(args: &Args, to_caller: &EventSender) -> Result<(), Failure> {
-    args.check_names()?;
     let run_dir = locate_config(&args.config, &args.sets)?.run_dir();
     let from = if args.resume {
         StartFrom::Run(&run_dir)

@@ -65,7 +65,7 @@ impl RunDashboard {
     /// if the config disables the dashboard.
     pub(crate) fn from_config(config: &RunConfig) -> Result<Option<Self>, Failure> {
         let cluster = &config.cluster;
-        if cluster.page_port == 0 {
+        if cluster.dashboard_port == 0 {
             return Ok(None);
         }
         let tls = ServerTls::read(&cluster.tls_cert, &cluster.tls_key, &cluster.tls_client_ca)?;
@@ -74,7 +74,7 @@ impl RunDashboard {
             ..tls
         });
         let mut address: SocketAddr = cluster.listen.parse()?;
-        address.set_port(cluster.page_port.try_into()?);
+        address.set_port(cluster.dashboard_port.try_into()?);
         Ok(Some(Self {
             options: ListenOptions {
                 address: address.to_string(),

@@ -10,8 +10,6 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct KeyInfo {
     pub name: &'static str,
-    /// The name in stored configs. It differs from `name` if the key has been renamed.
-    pub stored_name: &'static str,
     /// A human-readable description of the key's type, for the documentation.
     pub kind: String,
     /// The default as TOML, or `None` if the key is required or unset by default.
@@ -90,8 +88,6 @@ pub fn join_doc(lines: &[&str]) -> String {
 /// - `#[range = 1..=9]`, or any other range, for a number; `#[range = 2.., "why"]` gives the reason with
 ///   the error
 /// - `#[check = name]`: a function that returns an error message for an invalid value
-/// - `#[renamed_to = "name"]`: the key's documented name. The field's name is then the older one, which
-///   is still accepted, and which stored configs keep.
 #[macro_export]
 macro_rules! section {
     (
@@ -107,7 +103,6 @@ macro_rules! section {
                 $(#[unit = $unit:literal])?
                 $(#[range = $range:expr $(, $why:literal)?])?
                 $(#[check = $check:expr])?
-                $(#[renamed_to = $name:literal])?
                 $field:ident : $type:ty $(= $default:expr)?;
             )*
         }
@@ -119,7 +114,7 @@ macro_rules! section {
         }
 
         impl $crate::Section for $section {
-            const KEYS: &'static [&'static str] = &[$($crate::section!(@name $field $($name)?)),*];
+            const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
 
             fn section_info() -> $crate::SectionInfo {
                 let _usual = $crate::section!(@reload $crate::Reload::Nobody $(, $section_reload)?);
@@ -131,8 +126,7 @@ macro_rules! section {
                     keys: vec![$({
                         let default: Option<$type> = $crate::section!(@default $($default)?);
                         $crate::KeyInfo {
-                            name: $crate::section!(@name $field $($name)?),
-                            stored_name: stringify!($field),
+                            name: stringify!($field),
                             kind: <$type as $crate::FromNode>::kind(),
                             default: $crate::FromNode::to_toml(&default).map(|toml| toml.to_string()),
                             required: default.is_none(),
@@ -158,7 +152,7 @@ macro_rules! section {
                         $(&|value| $crate::outside(value, &$range, concat!($($why)?)),)?
                         $(&|value| $check(value),)?
                     ];
-                    let name = $crate::section!(@name $field $($name)?);
+                    let name = stringify!($field);
                     let $field = reader.field(entries, path, name, default, rules);
                 )*
                 Some(Self { $($field: $field?),* })
@@ -166,13 +160,11 @@ macro_rules! section {
 
             fn entries(&self) -> Vec<(&'static str, $crate::toml::Value)> {
                 let values: &[(&'static str, Option<$crate::toml::Value>)] =
-                    &[$(($crate::section!(@name $field $($name)?), $crate::FromNode::to_toml(&self.$field))),*];
+                    &[$((stringify!($field), $crate::FromNode::to_toml(&self.$field))),*];
                 values.iter().filter_map(|(key, value)| Some((*key, value.clone()?))).collect()
             }
         }
     };
-    (@name $field:ident) => { stringify!($field) };
-    (@name $field:ident $name:literal) => { $name };
     (@change $usual:expr) => { $usual };
     (@change $usual:expr, $allowed:ident $($artifact:ident)*) => {
         $crate::ChangeRule {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey, documented_key,
+    Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey,
     live::{SCHEDULE_KEYS, live_keys},
 };
 
@@ -22,7 +22,6 @@ pub const FILE_KEYS: [&str; 5] = [
 /// Returns the declaration of the key that a dotted path names or lies in, such as `reward.0.weight`
 /// or `data.sources.1.limit`.
 pub(crate) fn key_info(path: &str) -> Option<&'static KeyInfo> {
-    let path = documented_key(path);
     let mut names = path
         .split('.')
         .filter(|name| name.parse::<usize>().is_err());
@@ -124,7 +123,7 @@ impl fmt::Display for SettingChange {
 }
 
 fn values(config: &RunConfig) -> BTreeMap<String, String> {
-    let entry = |key: SetKey| (documented_key(&key.key), key.value_without_paths());
+    let entry = |key: SetKey| (key.key.clone(), key.value_without_paths());
     config.keys().into_iter().map(entry).collect()
 }
 

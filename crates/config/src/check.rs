@@ -152,7 +152,7 @@ fn check_teacher(config: &RunConfig, reader: &mut ConfigReader) {
             reader.error_at(&format!("teacher.{key}"), message);
         }
     }
-    let has_grammar = !config.grammar().is_empty() || config.data.form_field.is_some();
+    let has_grammar = !config.grammar().is_empty() || config.data.constraint_field.is_some();
     if has_server && has_grammar {
         let message = "can't be used with constrained decoding, because the server doesn't know which \
                        tokens are allowed; use teacher.source instead";

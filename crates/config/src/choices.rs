@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use tina_config_schema::toml::{Table, Value};
 
-use crate::{ConfigSource, documented_key, live::LiveValues};
+use crate::{ConfigSource, live::LiveValues};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -27,27 +27,15 @@ pub struct Choices {
     /// `run.steps` replaces `data.epochs`.
     pub given: String,
     /// This has the dotted path of every chosen value, and of the tables and lists around it.
-    #[serde(deserialize_with = "with_documented_keys")]
-    pub(crate) origins: BTreeMap<String, SettingOrigin>,
+    pub origins: BTreeMap<String, SettingOrigin>,
     #[serde(default)]
     pub(crate) live: LiveValues,
     /// Whether every value of the config in the run's folder counts as written, and not only the edits.
     #[serde(skip)]
-    pub(crate) takes_config_as_written: bool,
+    pub takes_config_as_written: bool,
     /// Only the present start has this.
     #[serde(skip)]
     pub source: Option<Arc<ConfigSource>>,
-}
-
-/// A key may have been renamed since the run recorded it.
-fn with_documented_keys<'de, D: Deserializer<'de>>(
-    json: D,
-) -> Result<BTreeMap<String, SettingOrigin>, D::Error> {
-    let origins = BTreeMap::<String, SettingOrigin>::deserialize(json)?;
-    Ok(origins
-        .into_iter()
-        .map(|(key, origin)| (documented_key(&key), origin))
-        .collect())
 }
 
 impl Choices {

@@ -36,7 +36,7 @@ impl RunConfig {
 
     /// The number of examples in an evaluation.
     pub fn eval_examples(&self) -> usize {
-        self.eval.problems.unwrap_or(self.data.held_out)
+        self.eval.examples.unwrap_or(self.data.held_out)
     }
 
     /// Returns the largest completion token limit that the run uses.

@@ -89,7 +89,7 @@ impl RunConfig {
     /// Returns the steps of SFT's learning-rate warm-up. A trained adapter needs some, because the first
     /// update of a new optimiser moves every weight by the full rate, however small its gradient is.
     pub fn sft_warmup_steps(&self) -> u64 {
-        if let Some(steps) = self.sft.ramp_steps {
+        if let Some(steps) = self.sft.warmup_steps {
             return steps;
         }
         if self.lora.init_from.is_none() || self.sft.shared_schedule {

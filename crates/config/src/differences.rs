@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RunConfig, SetKey, aliases::Spelling, public::public_toml};
+use super::{RunConfig, SetKey, public::public_toml};
 
 /// These keys and sections say where a run computes and is stored, and not what it learns.
 const PLACEMENT: [&str; 7] = [
@@ -44,18 +44,10 @@ pub fn differing_settings(configs: &[&RunConfig]) -> Vec<BTreeMap<String, String
                     format!("{} ({})", public(key), place.unwrap_or(0) + 1)
                 }
             };
-            own.insert(api_name(name), value);
+            own.insert(name.clone(), value);
         }
     }
     settings
-}
-
-/// The dashboard's API has released these names with `sft` for the section, but the keys' stored names.
-fn api_name(path: &str) -> String {
-    match path.split_once('.') {
-        Some((section, key)) => format!("{}.{key}", Spelling::Documented.section(section)),
-        None => path.to_owned(),
-    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use tina_config_schema::ConfigReader;
 use tina_reward::{Reward, Verifier};
 
-use crate::{BadRows, KlIn, RunConfig};
+use crate::{KlIn, RunConfig};
 
 /// The learner holds a step's top tokens of the teacher, each with its log-prob, in 8 bytes.
 const MAX_TEACHER_LOGPROBS: u128 = (1 << 30) / 8;
@@ -63,11 +63,7 @@ impl RunConfig {
     }
 
     fn trains_on_bare_prompts(&self) -> bool {
-        // Earlier releases skipped such rows as bad ones, and their configs must train on the same examples.
-        // None of those has one completion per prompt.
-        let skips_them =
-            self.data.bad_rows == BadRows::Skip && self.algorithm.completions_per_prompt > 1;
-        self.is_pure_distillation() && self.data.pass_rate.is_none() && !skips_them
+        self.is_pure_distillation() && self.data.pass_rate.is_none()
     }
 }
 

@@ -11,7 +11,7 @@ use tina_config_schema::{
     tree::{self, Location, Node, Tree},
 };
 
-use super::{CONFIG_FILE, ConfigError, aliases};
+use super::{CONFIG_FILE, ConfigError};
 
 /// The top-level key that names the base config.
 pub(super) const EXTENDS: &str = "extends";
@@ -27,6 +27,25 @@ const MAX_FILES: usize = 16;
 /// The maximum size of a config file. The largest of the paper's recipes has a few kilobytes.
 const MAX_MEGABYTES: u64 = 4;
 
+/// Returns the text to read in place of that of the file at this path, if any.
+pub type Rewrite = fn(&Path, &str) -> Option<String>;
+
+/// The path of a config. `rewrite` applies to its file, and to each one that it extends.
+#[derive(Clone, Copy, Debug)]
+pub struct ConfigPath<'a> {
+    pub path: &'a Path,
+    pub rewrite: Rewrite,
+}
+
+impl<'a, P: AsRef<Path> + ?Sized> From<&'a P> for ConfigPath<'a> {
+    fn from(path: &'a P) -> Self {
+        Self {
+            path: path.as_ref(),
+            rewrite: |_, _| None,
+        }
+    }
+}
+
 /// A single TOML file, which is either the main config or a base config that it extends.
 #[derive(Clone, Debug)]
 pub(super) struct ConfigFile {
@@ -35,6 +54,8 @@ pub(super) struct ConfigFile {
     /// The absolute folder that relative paths in this file are resolved against.
     pub(super) folder: PathBuf,
     text: String,
+    /// The lines of a rewritten text aren't those that the user sees.
+    is_rewritten: bool,
     /// The canonical path, for detecting `extends` cycles. It is `None` if the text isn't from a
     /// file.
     identity: Option<PathBuf>,
@@ -46,12 +67,13 @@ impl ConfigFile {
             name: name.to_owned(),
             folder: folder.to_owned(),
             text: text.to_owned(),
+            is_rewritten: false,
             identity: None,
         }
     }
 
     /// Reads the file at `path`. Error messages call it `name`.
-    fn read(path: &Path, name: String) -> io::Result<Self> {
+    fn read(path: &Path, name: String, rewrite: Rewrite) -> io::Result<Self> {
         let (mut bytes, limit) = (Vec::new(), MAX_MEGABYTES << 20);
         File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > limit {
@@ -60,11 +82,13 @@ impl ConfigFile {
             )));
         }
         let text = io::read_to_string(&bytes[..])?;
+        let rewritten = rewrite(path, &text);
         let absolute = std::path::absolute(path)?;
         Ok(Self {
             name,
             folder: absolute.parent().unwrap_or(Path::new("/")).to_owned(),
-            text,
+            is_rewritten: rewritten.is_some(),
+            text: rewritten.unwrap_or(text),
             identity: Some(std::fs::canonicalize(&absolute).unwrap_or(absolute)),
         })
     }
@@ -76,13 +100,15 @@ pub(super) struct ConfigFiles {
     files: Vec<ConfigFile>,
     /// The values that come from earlier runs. Their indices follow those of the files.
     inherited: Vec<ConfigFile>,
+    rewrite: Rewrite,
     /// Whether input files may be missing. A resumed run may no longer need some of them, such as
     /// the initial adapter.
     pub(super) allow_missing_inputs: bool,
 }
 
 impl ConfigFiles {
-    pub(super) fn open(path: &Path) -> Result<Self, ConfigError> {
+    pub(super) fn open(config: ConfigPath<'_>) -> Result<Self, ConfigError> {
+        let ConfigPath { path, rewrite } = config;
         if path == Path::new("quickstart") && !path.exists() {
             return Ok(Self::from_text(QUICKSTART, "quickstart", Path::new("")));
         }
@@ -102,13 +128,14 @@ impl ConfigFiles {
             )]));
         }
 
-        let file = ConfigFile::read(path, path.display().to_string());
+        let file = ConfigFile::read(path, path.display().to_string(), rewrite);
         let file = file.map_err(|source| ConfigError::Unreadable {
             path: path.to_owned(),
             source,
         })?;
         Ok(Self {
             files: vec![file],
+            rewrite,
             inherited: Vec::new(),
             allow_missing_inputs: false,
         })
@@ -118,6 +145,7 @@ impl ConfigFiles {
     pub(super) fn from_text(text: &str, name: &str, folder: &Path) -> Self {
         Self {
             files: vec![ConfigFile::from_text(text, name, folder)],
+            rewrite: |_, _| None,
             inherited: Vec::new(),
             allow_missing_inputs: false,
         }
@@ -167,15 +195,13 @@ impl ConfigFiles {
     /// Parses one file without following its `extends`.
     pub(super) fn parse(&self, index: usize) -> Result<Node, KeyError> {
         let text = self.file(index).map_or("", |file| &file.text);
-        let mut root = tree::parse(text, index).map_err(|(span, message)| {
+        tree::parse(text, index).map_err(|(span, message)| {
             let place = span.map(|span| Location::File {
                 file: index,
                 offset: span.start,
             });
             key_error("", place, &message)
-        })?;
-        aliases::rename_keys(&mut root)?;
-        Ok(root)
+        })
     }
 
     /// Removes the `extends` key from `root`, and reads the file that it names.
@@ -200,7 +226,7 @@ impl ConfigFiles {
         let name = Path::new(&above.name).parent().unwrap_or(Path::new(""));
         let name = name.join(wanted).display().to_string();
         let path = above.folder.join(wanted);
-        let file = ConfigFile::read(&path, name)
+        let file = ConfigFile::read(&path, name, self.rewrite)
             .map_err(|error| refuse(&format!("{} can't be read: {error}", path.display())))?;
         let is_same = |above: &ConfigFile| above.identity == file.identity;
         if let Some(first) = self.files.iter().position(is_same) {
@@ -229,14 +255,18 @@ impl ConfigFiles {
     }
 
     /// Converts a byte offset to the file's name and a 1-based line and column.
-    pub(super) fn position(&self, file: usize, offset: usize) -> (&str, usize, usize) {
+    pub(super) fn position(&self, file: usize, offset: usize) -> (&str, Option<(usize, usize)>) {
         let Some(file) = self.file(file) else {
-            return ("", 0, 0);
+            return ("", None);
         };
+        if file.is_rewritten {
+            return (&file.name, None);
+        }
+
         let before = file.text.get(..offset).unwrap_or(&file.text);
         let line = before.matches('\n').count() + 1;
         let column = before.rsplit('\n').next().unwrap_or("").chars().count() + 1;
-        (&file.name, line, column)
+        (&file.name, Some((line, column)))
     }
 
     /// Returns the name of the main config file, as shown in error messages.

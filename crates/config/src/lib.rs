@@ -10,8 +10,7 @@
 //! - `sections`: every key, its default, unit and range; `tina-reward` has those of `[[reward]]`, which
 //!   `rewards` checks.
 //! - `derived`: keys whose defaults depend on the model. `escapes`: unintended TOML escapes.
-//!   `foreign`: other trainers' names for our keys. `migration`: reads the stored configs of older
-//!   releases. `reference`: the documentation of all keys.
+//!   `foreign`: other trainers' names for our keys. `reference`: the documentation of all keys.
 //! - `differences`: the settings that tell several runs apart. `changes`: those that a resumed or
 //!   forked run has changed.
 //! - `resolve`: takes the steps above for any start, and adds what a resumed run or a fork inherits.
@@ -20,14 +19,13 @@
 //! - `public`: what others may see of the settings.
 //! - `unset`: keys that `{ unset = true }` returns to their defaults.
 //! - `warnings`: settings that are valid, but have no useful effect. `distillation`: runs without a reward signal.
-//! - `aliases`: the older names of sections and keys. `run_reference`: the syntax `RUN@ADAPTER`.
+//! - `run_reference`: the syntax `RUN@ADAPTER`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
 //! - `programs`: the files of reward programs and environments. `stages`: which steps are SFT, and which RL.
 //! - `conversions`: to the types of other crates. `grammar`: the constraint for constrained
 //!   decoding.
 
-mod aliases;
 mod changes;
 mod check;
 mod choices;
@@ -43,7 +41,6 @@ mod foreign;
 mod grammar;
 mod limit;
 mod live;
-mod migration;
 mod paths;
 mod placement;
 mod programs;
@@ -64,7 +61,6 @@ mod workload;
 
 use std::path::{Path, PathBuf};
 
-pub use aliases::{Spelling, documented_key, stored_key};
 pub use changes::{FILE_KEYS, SettingChange, change_rule};
 pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
@@ -72,9 +68,9 @@ pub use device_overrides::overrides_with_devices;
 pub use differences::differing_settings;
 pub use distillation::PromptPrefixes;
 use files::ConfigFiles;
+pub use files::{ConfigPath, Rewrite};
 pub use limit::RunLimit;
 pub use live::{UpdateError, live_keys};
-pub use migration::migrate_stored;
 pub use programs::{MissingProgramOrKey, is_script};
 pub use public::{OMITTED, is_public_value, public_command, public_location};
 pub use reference::{SetKey, without_paths};
@@ -226,14 +222,21 @@ impl RunConfig {
     ///
     /// # Errors
     /// Fails if the file can't be read, or with a list of all invalid keys.
-    pub fn load(path: &Path, sets: &[String], check: Check) -> Result<Self, ConfigError> {
+    pub fn load<'a>(
+        path: impl Into<ConfigPath<'a>>,
+        sets: &[String],
+        check: Check,
+    ) -> Result<Self, ConfigError> {
         Ok(Settings::resolve(path, None, sets, Start::New, check)?.config)
     }
 
     /// Reads only the sections that name a run and its cluster. The others get their defaults, because
     /// they may be valid only with what a resumed run or a fork inherits.
-    pub fn locate(path: &Path, sets: &[String]) -> Result<Self, ConfigError> {
-        let mut files = ConfigFiles::open(path)?;
+    pub fn locate<'a>(
+        path: impl Into<ConfigPath<'a>>,
+        sets: &[String],
+    ) -> Result<Self, ConfigError> {
+        let mut files = ConfigFiles::open(path.into())?;
         files.allow_missing_inputs = true;
         let root = files.merged();
         let mut root = root.map_err(|finding| invalid_config(vec![finding], &files, sets))?;
@@ -272,24 +275,24 @@ impl RunConfig {
 
     /// Loads a config and returns it as TOML, with a comment after each explicitly set key that
     /// names its file and line, or `--set`. `owner` is as in [`Settings::resolve`].
-    pub fn explain(
-        path: &Path,
+    pub fn explain<'a>(
+        path: impl Into<ConfigPath<'a>>,
         owner: Option<&Settings>,
         sets: &[String],
         check: Check,
     ) -> Result<String, ConfigError> {
-        let mut files = ConfigFiles::open(path)?;
+        let mut files = ConfigFiles::open(path.into())?;
         let (settings, reader) = resolve::resolve(&mut files, owner, sets, Start::New, check)?;
         Ok(settings
             .config
-            .write_toml(Spelling::Documented, |key| match reader.place_of(key)? {
+            .write_toml(|key| match reader.place_of(key)? {
                 Location::File { file, .. } if files.is_inherited(file) => {
                     Some(files::INHERITED.to_owned())
                 }
-                Location::File { file, offset } => {
-                    let (name, line, _) = files.position(file, offset);
-                    Some(format!("{name}:{line}"))
-                }
+                Location::File { file, offset } => Some(match files.position(file, offset) {
+                    (name, Some((line, _))) => format!("{name}:{line}"),
+                    (name, None) => name.to_owned(),
+                }),
                 Location::Set(_) => Some("--set".to_owned()),
             }))
     }
@@ -299,12 +302,11 @@ impl RunConfig {
         ConfigReader::new(Self::schema(), foreign::equivalent_key)
     }
 
-    /// Reads a complete config that another process of the run, or an earlier release, serialized
+    /// Reads a complete config that another process of the run has serialized
     /// with [`RunConfig::to_toml`]. Floats round-trip exactly. Only names, types and ranges are
     /// checked, because the other checks need files on the machine that wrote the config.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        let text = migrate_stored(text);
-        let files = ConfigFiles::from_text(&text, "the run's config", Path::new(""));
+        let files = ConfigFiles::from_text(text, "the run's config", Path::new(""));
         let root = files.parse(0);
         let mut root = root.map_err(|finding| invalid_config(vec![finding], &files, &[]))?;
         let mut reader = Self::reader();
@@ -330,33 +332,24 @@ impl RunConfig {
     }
 
     /// Serializes every key that has a value to TOML. Loading the result with [`RunConfig::load`]
-    /// gives the same config. Renamed keys have their older names, on which journals depend.
+    /// gives the same config.
     pub fn to_toml(&self) -> String {
-        self.write_toml(Spelling::Stored, |_| None)
+        self.write_toml(|_| None)
     }
 
-    /// Returns the text of a run's `config.toml`. Unlike [`RunConfig::to_toml`], this uses the
-    /// documented names of all sections and keys.
-    pub fn to_documented_toml(&self) -> String {
-        self.write_toml(Spelling::Documented, |_| None)
-    }
-
-    /// The table has the documented names of all sections and keys.
     pub fn to_table(&self) -> toml::Table {
-        self.to_documented_toml().parse().unwrap_or_default()
+        self.to_toml().parse().unwrap_or_default()
     }
 
     /// Writes the config as TOML. `comment` returns the comment, if any, for a key's dotted path.
-    fn write_toml(&self, spelling: Spelling, comment: impl Fn(&str) -> Option<String>) -> String {
+    fn write_toml(&self, comment: impl Fn(&str) -> Option<String>) -> String {
         let mut text = String::new();
         let mut table = |header: String, path: &str, entries: Vec<(&'static str, toml::Value)>| {
             let gap = if text.is_empty() { "" } else { "\n" };
             text.push_str(&format!("{gap}{header}\n"));
-            let section = path.split('.').next().unwrap_or(path);
             for (key, value) in entries {
                 let comment = comment(&format!("{path}.{key}"));
                 let comment = comment.map_or(String::new(), |comment| format!("  # {comment}"));
-                let key = spelling.key(section, key);
                 text.push_str(&format!("{key} = {value}{comment}\n"));
             }
         };
@@ -376,7 +369,7 @@ impl RunConfig {
                     table("[[reward]]".to_owned(), &path, reward.entries());
                 }
             }
-            table(format!("[{}]", spelling.section(name)), name, entries);
+            table(format!("[{name}]"), name, entries);
         }
         text
     }
@@ -656,13 +649,13 @@ impl RunConfig {
     }
 
     /// Fills in the unset keys that follow from other keys.
-    fn fill_dependent_keys(&mut self) {
+    pub fn fill_dependent_keys(&mut self) {
         if self.data.epochs.is_none() {
             self.fill_schedule();
         }
-        self.eval.problems.get_or_insert(self.data.held_out);
+        self.eval.examples.get_or_insert(self.data.held_out);
         self.eval.top_p.get_or_insert(self.sampling.top_p);
-        self.sft.ramp_steps = Some(self.sft_warmup_steps());
+        self.sft.warmup_steps = Some(self.sft_warmup_steps());
         self.algorithm.importance = Some(self.algorithm.importance());
         self.apply_backend();
         self.fill_ranks();
@@ -711,10 +704,10 @@ fn invalid_config(
         Some(Location::File { file, .. }) if files.is_inherited(file) => {
             files::INHERITED.to_owned()
         }
-        Some(Location::File { file, offset }) => {
-            let (name, line, column) = files.position(file, offset);
-            format!("{name}:{line}:{column}")
-        }
+        Some(Location::File { file, offset }) => match files.position(file, offset) {
+            (name, Some((line, column))) => format!("{name}:{line}:{column}"),
+            (name, None) => name.to_owned(),
+        },
         Some(Location::Set(index)) => {
             format!("--set {}", sets.get(index).map_or("", String::as_str))
         }

@@ -12,7 +12,7 @@ use tina_config_schema::{ConfigReader, KeyError};
 pub(crate) use self::values::LiveValues;
 use crate::{
     Choices, ConfigError, Mutability, RunConfig, SettingOrigin, Settings, change_rule, check,
-    documented_key, files::ConfigFiles, invalid_config, value_at,
+    files::ConfigFiles, invalid_config, value_at,
 };
 
 /// The defaults of these keys follow from the number of steps.
@@ -145,7 +145,7 @@ impl Choices {
 /// Returns the key of an override. No live key holds text, so none can name a path, a command or a URL.
 fn live_key(set: &str) -> Result<String, UpdateError> {
     let (key, _) = set.split_once('=').ok_or(UpdateError::NoAssignment)?;
-    let key = documented_key(key.trim());
+    let key = key.trim().to_owned();
     if live_keys().contains(&key) {
         return Ok(key);
     }

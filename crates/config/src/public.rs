@@ -8,7 +8,7 @@ use std::path::Path;
 
 use tina_config_schema::toml::{Table, Value};
 
-use crate::{RunConfig, SetKey, SettingChange, documented_key, is_script};
+use crate::{RunConfig, SetKey, SettingChange, is_script};
 
 /// What stands in place of a value that isn't shown.
 pub const OMITTED: &str = "(omitted)";
@@ -86,7 +86,6 @@ pub(crate) fn public_toml(key: &str, value: &str) -> String {
 }
 
 fn public_at(key: &str, value: &Value) -> Value {
-    let key = documented_key(key);
     let mut names = key.split('.').filter(|name| name.parse::<usize>().is_err());
     match (names.next(), names.next()) {
         (Some(section), Some(name)) => public_value(section, name, value),

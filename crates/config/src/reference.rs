@@ -5,10 +5,7 @@ use std::{fmt::Write as _, sync::LazyLock};
 use tina_config_schema::{KeyInfo, Reload, SectionInfo};
 use tina_reward::Reward;
 
-use super::{
-    Importance, RunConfig, aliases::ALIASES, changes::key_info, documented_key, foreign,
-    placement::DEFAULT_SLOTS, stored_key,
-};
+use super::{Importance, RunConfig, changes::key_info, foreign, placement::DEFAULT_SLOTS};
 
 impl RunConfig {
     /// Returns the Markdown documentation of every config section and key, with its type, default,
@@ -26,7 +23,6 @@ impl RunConfig {
                 describe(&mut text, &format!("### `kind = \"{kind}\"`"), &info);
             }
         }
-        describe_aliases(&mut text);
         text
     }
 
@@ -80,12 +76,12 @@ impl RunConfig {
         let sections = Self::sections()
             .into_iter()
             .map(|(name, info)| (name.to_owned(), info));
-        let wanted = documented_key(&wanted.to_lowercase());
+        let wanted = wanted.to_lowercase();
         let mut text = String::new();
         for (section, info) in sections.chain(kinds) {
             for key in info.keys {
                 let name = format!("{section}.{}", key.name);
-                let searched = format!("{name} {} {}", key.stored_name, key.doc).to_lowercase();
+                let searched = format!("{name} {}", key.doc).to_lowercase();
                 if searched.contains(&wanted) {
                     let default = key
                         .default
@@ -101,7 +97,7 @@ impl RunConfig {
 /// A key that is set in a config.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SetKey {
-    /// The dotted path as stored configs spell it, such as `run.steps` or `reward.0.weight`.
+    /// The dotted path, such as `run.steps` or `reward.0.weight`.
     pub key: String,
     /// The value, as TOML.
     pub value: String,
@@ -167,8 +163,7 @@ impl RunConfig {
             let keys = info.map_or_else(Vec::new, |(_, info)| info.keys.clone());
             (name.to_owned(), entries, keys)
         });
-        // Older releases stored `rollout.slots` in each worker's table. Don't report that as a change
-        // by the user.
+        // A worker's table that repeats `rollout.slots` is no change.
         let slots = format!(", slots = {}", self.slots());
         let mut all = Vec::new();
         for (section, entries, known) in tables.chain(rewards) {
@@ -181,27 +176,13 @@ impl RunConfig {
                     FOLLOWING.contains(&&*key) || (section.starts_with("reward") && name == "name");
                 all.push(SetKey {
                     changed: default.as_ref() != Some(&value.replace(&slots, "")) && !follows,
-                    key: stored_key(&key),
+                    key,
                     value,
                     default,
                 });
             }
         }
         all
-    }
-}
-
-fn describe_aliases(text: &mut String) {
-    text.push_str(
-        "## Older names\n\nThese names still work in config files, `--set` and `--vary`. Some fields of \
-         JSON output keep them.\n\n| Older name | Name |\n|---|---|\n",
-    );
-    for alias in ALIASES.iter() {
-        let [older, name] = [alias.stored, alias.documented].map(|name| match alias.section {
-            Some(section) => format!("{section}.{name}"),
-            None => format!("[{name}]"),
-        });
-        let _ = writeln!(text, "| `{older}` | `{name}` |");
     }
 }
 
@@ -264,7 +245,7 @@ mod tests {
     fn the_keys_that_may_change_on_resume_are_fixed() {
         let expected = "algorithm.importance algorithm.max_staleness data.epochs environment.model_names environment.pass_env eval.after eval.before eval.every eval.examples eval.max_tokens eval.patience \
             eval.samples eval.suite_dir eval.suite_prompt eval.suites eval.temperature eval.top_p learner.checkpoint_every learner.device \
-            learner.full_entropy learner.keep_checkpoints learner.max_logprob_mismatch learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
+            learner.full_entropy learner.keep_checkpoints learner.max_logprob_mismatch learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.ranks \
             learner.ranks_listen learner.schedule_steps learner.warmup_steps model.backend reward.input_price \
             reward.interpreter reward.key_env reward.memory_mb reward.output_price reward.sandbox reward.slots reward.start_timeout_s reward.timeout_s reward.url run.dir run.keep_every \
             run.keep_last run.max_hours run.max_reward_outage_s run.max_steps_without_signal run.name run.steps run.store run.threads run.trackers \
@@ -327,8 +308,6 @@ mod tests {
     fn keys_are_found_by_the_usual_terms() {
         for (term, key) in [
             ("sft", "sft.steps"),
-            ("warmup.steps", "sft.steps"),
-            ("page_port", "cluster.dashboard_port"),
             ("constrained", "sampling.regex"),
             ("tool call", "sampling.tool_schemas"),
             ("function calling", "data.tools"),

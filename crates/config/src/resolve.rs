@@ -20,10 +20,9 @@ use tina_config_schema::{
 };
 
 use crate::{
-    ChangeRule, Check, Choices, ConfigError, Importance, RunConfig, SettingOrigin, aliases,
-    change_rule, changes::key_info, check, documented_key, escapes, files::ConfigFiles,
-    invalid_config, limit::is_limit_or_price, live::LiveValues, migration::former_defaults,
-    retain_keys, value_at,
+    ChangeRule, Check, Choices, ConfigError, ConfigPath, Importance, RunConfig, SettingOrigin,
+    change_rule, changes::key_info, check, escapes, files::ConfigFiles, invalid_config,
+    limit::is_limit_or_price, live::LiveValues, retain_keys, value_at,
 };
 
 /// Either key limits a run's length, so an inherited one would defeat the other one.
@@ -47,14 +46,15 @@ pub enum Start<'a> {
 impl Settings {
     /// Reads the config at `path` as [`RunConfig::load`] does, and adds what `start` inherits. `owner`
     /// is the run that has written that file, if it is the config in a run's folder.
-    pub fn resolve(
-        path: &Path,
+    pub fn resolve<'a>(
+        path: impl Into<ConfigPath<'a>>,
         owner: Option<&Self>,
         sets: &[String],
         start: Start<'_>,
         check: Check,
     ) -> Result<Self, ConfigError> {
-        Ok(resolve(&mut ConfigFiles::open(path)?, owner, sets, start, check)?.0)
+        let mut files = ConfigFiles::open(path.into())?;
+        Ok(resolve(&mut files, owner, sets, start, check)?.0)
     }
 
     /// Works like [`RunConfig::parse`].
@@ -171,7 +171,7 @@ fn fill_derived_keys(
     }
 }
 
-/// With the same rewards, evaluations go on measuring the same one, however its release chose it.
+/// With the same rewards, evaluations go on measuring the same one, however it was chosen.
 fn keep_eval_reward(config: &mut RunConfig, choices: &Choices, earlier: &Settings) {
     let rewards = |config: &RunConfig| {
         let rewards = config.reward.iter();
@@ -196,17 +196,8 @@ fn sets_length(root: &Node, sets: &[String]) -> bool {
 
 pub(crate) fn apply_overrides(root: &mut Node, sets: &[String], reader: &mut ConfigReader) {
     for (index, set) in sets.iter().enumerate() {
-        let set = match set.split_once('=') {
-            Some((key, value)) => format!("{}={value}", documented_key(key.trim())),
-            None => set.clone(),
-        };
-        if let Err(error) = tree::apply(root, index, &set) {
+        if let Err(error) = tree::apply(root, index, set) {
             reader.report_error("", Some(Location::Set(index)), error.to_string());
-        }
-
-        // The value may be a table that has older names.
-        if let Err(error) = aliases::rename_keys(root) {
-            reader.errors.push(error);
         }
     }
 }
@@ -244,6 +235,18 @@ impl<'a> Layer<'a> {
             choices: None,
         }
     }
+
+    /// The interval isn't inherited, but if nobody has written it, nobody would know to repeat it.
+    fn unchosen_checkpoint_interval(run: &Settings) -> Self {
+        let mut values = run.config.to_table();
+        retain_keys(&mut values, |path| {
+            path == "learner" || (path == "learner.checkpoint_every" && !run.choices.contains(path))
+        });
+        Self {
+            values,
+            choices: None,
+        }
+    }
 }
 
 /// `written` has the paths that the user's files set.
@@ -266,10 +269,7 @@ fn layers<'a>(
                 "eval.reward" => false,
                 _ => true,
             }));
-            layers.push(Layer {
-                values: former_defaults(earlier),
-                choices: None,
-            });
+            layers.push(Layer::unchosen_checkpoint_interval(earlier));
         }
         Start::Fork { parent, .. } => {
             let is_in_files = |path: &str| parent.choices.origin(path) == SettingOrigin::File;
@@ -282,7 +282,7 @@ fn layers<'a>(
                 }));
             }
 
-            // The parent's release may have had other defaults. Its steps may follow from its epochs.
+            // A fork keeps the values that its parent had by default. Its steps may follow from its epochs.
             let has_default = |path: &str| {
                 path != "run.steps" && key_info(path).is_some_and(|key| key.default.is_some())
             };
@@ -379,7 +379,7 @@ fn keep_only_reward(config: &mut RunConfig, owner: &Settings) {
 }
 
 /// If all SFT steps are inherited, a schedule that was derived again would misstate them. That happens
-/// if it follows the fork's `learner.lr`, or if the parent's release had other defaults for a trained adapter.
+/// if it follows the fork's `learner.lr`, or depends on a trained adapter.
 fn keep_past_sft_rate(config: &mut RunConfig, choices: &Choices, parent: &Settings, step: u64) {
     let is_past = config.stage_schedule().has_finished_sft(step) && !config.sft.shared_schedule;
     if !is_past {
@@ -392,7 +392,7 @@ fn keep_past_sft_rate(config: &mut RunConfig, choices: &Choices, parent: &Settin
     }
     let is_chosen = |choices: &Choices| choices.contains("sft.warmup_steps");
     if config.has_sft() && !is_chosen(choices) && !is_chosen(&parent.choices) {
-        config.sft.ramp_steps = parent.config.sft.ramp_steps;
+        config.sft.warmup_steps = parent.config.sft.warmup_steps;
     }
 }
 

@@ -67,7 +67,7 @@ impl RunConfig {
 
 fn plain_accuracy() -> Accuracy {
     Accuracy {
-        judge: None,
+        verifier: None,
         after: Vec::new(),
         compat: None,
     }

@@ -302,8 +302,7 @@ section! {
         /// expression or a JSON schema. It replaces sampling.choices, sampling.regex and
         /// sampling.schema.
         #[change = Fork(Samples, Evaluations, PassRates)]
-        #[renamed_to = "constraint_field"]
-        form_field: Option<String> = None;
+        constraint_field: Option<String> = None;
         /// Field with the tests of a programming problem. If the question doesn't name the function
         /// that they call, its signature is added to the question.
         signature_from: Option<String> = None;
@@ -811,8 +810,7 @@ section! {
         /// Steps of learning-rate warm-up at the start of SFT. Unset: 0, or with lora.init_from half of
         /// sft.steps, up to 15.
         #[unit = "steps"]
-        #[renamed_to = "warmup_steps"]
-        ramp_steps: Option<u64> = None;
+        warmup_steps: Option<u64> = None;
         /// Final learning rate of SFT's linear decay, as a fraction of `lr`. 1: the rate is
         /// constant.
         #[range = 0.0..=1.0]
@@ -1009,10 +1007,6 @@ section! {
         #[unit = "s"]
         #[range = positive_to(1e9)]
         rank_timeout_s: f64 = 60.0;
-        /// Obsolete, and accepted only so that older configs still load. Ranks always send
-        /// gradients over gRPC.
-        #[change = Operational]
-        rank_transport: AdapterTransport = AdapterTransport::Grpc;
     }
 }
 
@@ -1100,8 +1094,7 @@ section! {
         /// Number of held-out examples to evaluate on. Unset: all of data.held_out. 0: no
         /// evaluation.
         #[unit = "examples"]
-        #[renamed_to = "examples"]
-        problems: Option<usize> = None;
+        examples: Option<usize> = None;
         /// Evaluate before the first step.
         #[change = Resume]
         before: bool = true;
@@ -1191,8 +1184,7 @@ section! {
         /// and with the same security rules. If the port is in use, any free port is chosen. 0: no
         /// dashboard.
         #[range = 0..=65535]
-        #[renamed_to = "dashboard_port"]
-        page_port: u32 = 7460;
+        dashboard_port: u32 = 7460;
         /// Start the learner and rollout.workers on this machine. false: start the learner and the
         /// workers by hand.
         launch: bool = true;

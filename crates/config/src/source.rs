@@ -1,8 +1,8 @@
 //! Reads a running job's config files again, to find edits that a reload wouldn't apply.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::{ConfigError, RunConfig, SettingChange, Settings, Start};
+use crate::{ConfigError, ConfigPath, Rewrite, RunConfig, SettingChange, Settings, Start};
 
 /// Keys with these prefixes say how completions are scored, and how scores become advantages.
 const SCORING_KEYS: [&str; 4] = [
@@ -16,6 +16,7 @@ const SCORING_KEYS: [&str; 4] = [
 #[derive(Clone, Debug)]
 pub struct ConfigSource {
     pub path: PathBuf,
+    rewrite: Rewrite,
     sets: Vec<String>,
     /// A resumed run or a fork may have inherited keys that its file lacks.
     started_with: Settings,
@@ -24,15 +25,16 @@ pub struct ConfigSource {
 
 impl ConfigSource {
     /// Returns `None` if the config can't be read twice, as from a pipe.
-    pub fn new(path: &Path, sets: &[String], started_with: &Settings) -> Option<Self> {
-        if !path.is_file() {
+    pub fn new(config: ConfigPath<'_>, sets: &[String], started_with: &Settings) -> Option<Self> {
+        if !config.path.is_file() {
             return None;
         }
         Some(Self {
-            path: path.to_owned(),
+            path: config.path.to_owned(),
+            rewrite: config.rewrite,
             sets: sets.to_vec(),
             started_with: started_with.clone(),
-            at_start: read(path, sets, started_with).ok()?,
+            at_start: read(config, sets, started_with).ok()?,
         })
     }
 
@@ -41,15 +43,23 @@ impl ConfigSource {
         if !self.path.exists() {
             return Ok(Vec::new());
         }
-        let now = read(&self.path, &self.sets, &self.started_with)?;
+        let config = ConfigPath {
+            path: &self.path,
+            rewrite: self.rewrite,
+        };
+        let now = read(config, &self.sets, &self.started_with)?;
         Ok(SettingChange::of_scoring(&self.at_start, &now))
     }
 }
 
 /// As in a fork, a key that is removed from the file gets its default.
-fn read(path: &Path, sets: &[String], parent: &Settings) -> Result<RunConfig, ConfigError> {
+fn read(
+    config: ConfigPath<'_>,
+    sets: &[String],
+    parent: &Settings,
+) -> Result<RunConfig, ConfigError> {
     let start = Start::Fork { parent, step: 0 };
-    Ok(Settings::resolve(path, None, sets, start, |_, _| ())?.config)
+    Ok(Settings::resolve(config, None, sets, start, |_, _| ())?.config)
 }
 
 impl SettingChange {

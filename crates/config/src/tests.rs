@@ -70,7 +70,7 @@ fn defaults_and_what_follows_from_them() {
     assert_eq!(config.run.steps, 30);
     assert_eq!(config.learner.schedule_steps, Some(30));
     assert_eq!(config.learner.warmup_steps, Some(3));
-    assert_eq!(config.eval.problems, Some(100));
+    assert_eq!(config.eval.examples, Some(100));
     assert_eq!(config.eval.reward.as_deref(), Some("numeric"));
     assert_eq!(
         config.data.source.as_deref(),

@@ -9,7 +9,7 @@ impl RunConfig {
     /// subsampling it saves nothing.
     ///
     /// The gradient of `k1` is that of the sampled token's log-prob, whose expectation under the
-    /// policy is zero. The combination is still accepted, because earlier releases accepted it.
+    /// policy is zero. It is no error, because verl's `kl_loss_type = kl` means this combination.
     pub fn kl_penalty_warning(&self) -> Option<&'static str> {
         let algorithm = &self.algorithm;
         let is_k1_in_loss =

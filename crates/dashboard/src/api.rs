@@ -13,7 +13,7 @@ use itertools::Itertools as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tina_base::RoundId;
-use tina_config::{AdapterName, RunConfig, differing_settings, documented_key};
+use tina_config::{AdapterName, RunConfig, differing_settings};
 use tina_metrics::json;
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
@@ -31,7 +31,7 @@ use tina_results::{
     task_metrics,
     unscored::is_unscored_eval,
 };
-use tina_run::open::{Origin, find_adapter};
+use tina_run::open::{Origin, find_adapter, parse_stored_config};
 use tina_run::{
     EndReason, RunLifecycle,
     attempt::{end_reason, journal_age},
@@ -455,7 +455,7 @@ impl OpenRun {
         Ok(Self {
             name,
             reader: reader.ok_or_else(|| DashboardError::NoRun(folder.clone()))?,
-            config: config.and_then(|text| RunConfig::from_toml(&text).ok()),
+            config: config.and_then(|text| parse_stored_config(&text, &folder).ok()),
             folder,
             audience,
         })
@@ -559,8 +559,7 @@ impl OpenRun {
     fn keys(&self) -> Vec<Value> {
         let keys = self.config.iter().flat_map(RunConfig::public_keys);
         keys.map(|key| {
-            let name = documented_key(&key.key);
-            json!({"key": key.key, "name": name, "value": key.value, "default": key.default, "changed": key.changed})
+            json!({"key": key.key, "value": key.value, "default": key.default, "changed": key.changed})
         })
         .collect()
     }

@@ -154,7 +154,7 @@ pub(crate) fn batch(
     Ok(groups)
 }
 
-/// Returns the advantages of a step's batch. Steps of earlier releases have none.
+/// Returns the advantages of a step's batch, if the journal has them.
 fn advantages(run: &OpenRun, round: RoundId) -> Result<BTreeMap<SampleId, f64>, DashboardError> {
     let mut advantages = BTreeMap::new();
     if let (Purpose::Train, Some(config)) = (round.purpose(), &run.config) {

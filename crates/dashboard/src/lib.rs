@@ -41,7 +41,7 @@ pub enum DashboardError {
              that contains runs"
     )]
     NoRun(PathBuf),
-    #[error("{0}: no timeline: the run has no finished step, or is from an earlier release")]
+    #[error("{0}: no timeline: the run has no finished step that recorded one")]
     NoTimeline(PathBuf),
     #[error("not found: {0}")]
     Unknown(String),

@@ -81,8 +81,8 @@ impl EmbeddedResponses<'_> {
     /// unavailable or over the size limit.
     fn embed(&mut self, path: &[&str]) -> Result<bool, DashboardError> {
         let answer = match self.runs.respond(path) {
-            // Skip a response that needs a missing file. For example, runs created by older
-            // versions have no tokenizer in their folder.
+            // Skip a response that needs a missing file. For example, a run may have no tokenizer
+            // in its folder.
             Err(DashboardError::File { .. }) => return Ok(false),
             answer => answer?,
         };

@@ -85,7 +85,7 @@ async fn every_recorded_number_has_a_chart_that_the_search_finds() {
     search(&mut browser, "(nothing");
     browser.wait("document.querySelector('.charts').innerText === 'No metric matches.'");
 
-    // A field that a later release adds needs no change to the scripts.
+    // A new field needs no change to the scripts.
     search(&mut browser, "future");
     browser.eval(
         "{ const original = window.fetch;

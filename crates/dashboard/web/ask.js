@@ -65,7 +65,7 @@ class AnswerCard {
 
   /** @param {string} content */
   async stream(content) {
-    const trainedTokens = Number(this.run.about.config.find((/** @type {any} */ key) => key.name === 'sampling.max_tokens')?.value);
+    const trainedTokens = Number(this.run.about.config.find((/** @type {any} */ key) => key.key === 'sampling.max_tokens')?.value);
     const sampling = { temperature: 0, max_tokens: Math.max(MIN_CHAT_TOKENS, trainedTokens || 0) };
     // Sending `tool_choice` without `tools` makes the server offer the run's own tools, if it has any.
     const request = { model: this.model, messages: [{ role: 'user', content }], tool_choice: 'auto', stream: true, ...sampling };

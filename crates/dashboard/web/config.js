@@ -36,10 +36,10 @@ function comparedKeys(runs) {
   const keys = new Map();
   runs.forEach((run, at) => {
     for (const own of run.about.config) {
-      const key = keys.get(own.name) ?? { default: own.default, values: runs.map(() => null), changed: false };
+      const key = keys.get(own.key) ?? { default: own.default, values: runs.map(() => null), changed: false };
       key.values[at] = own.value;
       key.changed ||= own.changed;
-      keys.set(own.name, key);
+      keys.set(own.key, key);
     }
   });
   return keys;

@@ -73,7 +73,7 @@ pub enum DataError {
 }
 
 impl DataError {
-    pub(super) fn source(text: impl Into<String>, message: impl Into<String>) -> Self {
+    pub fn source(text: impl Into<String>, message: impl Into<String>) -> Self {
         Self::Other(format!("{}: {}", text.into(), message.into()))
     }
 

@@ -4,11 +4,10 @@ use std::{collections::HashMap, fs, path::Path};
 
 use regex::regex;
 
-const LAYERS: [&str; 12] = [
+const LAYERS: [&str; 11] = [
     "error",
     "repairs",
     "options",
-    "legacy",
     "formats",
     "conversion",
     "sources",

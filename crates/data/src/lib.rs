@@ -2,8 +2,8 @@
 //! the config. Rows flow one way through these layers, and each imports only earlier ones
 //! (`layer_tests.rs`):
 //!
-//! 1. `error`, `repairs`, `options` and [`legacy`] have the errors, the [`Repairs`] that a config may
-//!    ask for, the [`ReaderOptions`] that switch parsing rules, and the options of earlier releases.
+//! 1. `error`, `repairs` and `options` have the errors, the [`Repairs`] that a config may
+//!    ask for, and the [`ReaderOptions`] that switch parsing rules.
 //! 2. `formats` reads the rows of a file.
 //! 3. `conversion` converts a row to an [`Example`].
 //! 4. `sources` finds the files that a config names, and streams their examples.
@@ -18,7 +18,6 @@ mod dataset;
 mod diagnostics;
 mod error;
 mod formats;
-pub mod legacy;
 mod options;
 mod prompts;
 mod repairs;
@@ -51,7 +50,8 @@ pub use dataset::{
     set::{
         Dataset,
         finder::PromptFinder,
-        stored::{EarlierExamples, ExampleSnapshot},
+        preparation::Preparation,
+        stored::{ExampleSnapshot, ExamplesFile, StoredExamples},
     },
     sft::{HELD_OUT_LOSS_EXAMPLES, ReplyWriter, SftSchedule, reference_message, sft_schedule},
 };
@@ -73,7 +73,7 @@ pub use formats::{
     text::{GUESSED_ENCODING_NOTE, Text, is_blank, utf8, utf8_noting},
     workbook::visible_sheets,
 };
-pub use options::ReaderOptions;
+pub use options::{ChoiceLayouts, LegacyEncoding, ReaderOptions};
 pub use prompts::{
     prompt::Prompt,
     prompt_frame::PromptFrame,

@@ -9,66 +9,70 @@ use tina_reply::{ParsedReply, calls::ToolCalls};
 use crate::Repairs;
 
 /// How files are parsed and rows are converted. New runs have [`ReaderOptions::DEFAULT`], which
-/// enables everything. The switches are for runs of earlier releases that read their dataset again.
+/// enables everything. A stored run has the options that give it the examples that it began with.
 pub struct ReaderOptions {
     /// Identifies these options in the key of the prompt cache, and in a run's stored examples.
-    pub(super) name: &'static str,
+    pub name: &'static str,
     /// The header and the quoting of a CSV file are detected. Otherwise the first row is the header.
-    pub(super) csv_layouts: bool,
-    pub(super) choices: ChoiceLayouts,
+    pub csv_layouts: bool,
+    pub choices: ChoiceLayouts,
     /// Finds the calls of these tools in an assistant's text.
-    pub(super) find_calls: fn(&str, &[Value]) -> Option<ToolCalls>,
+    pub find_calls: fn(&str, &[Value]) -> Option<ToolCalls>,
     /// Maps a dataset's name for a speaker to the role that chat templates use.
-    pub(super) role: fn(&str) -> Option<&'static str>,
-    pub(super) legacy_encoding: LegacyEncoding,
+    pub role: fn(&str) -> Option<&'static str>,
+    pub legacy_encoding: LegacyEncoding,
     /// The prompt includes a row's context, history and system message, and class numbers are
     /// replaced by their names. The default question and answer may be nested fields.
-    pub(super) context_fields: bool,
+    pub context_fields: bool,
     /// A string may hold chat markup, a list of messages or SQuAD's answers.
-    pub(super) serialized_cells: bool,
+    pub serialized_cells: bool,
     /// A row may lack a reference answer if nothing uses it.
-    pub(super) optional_answers: bool,
+    pub optional_answers: bool,
     /// JSON may have unescaped backslashes, lists as rows, and several questions in a row.
-    pub(super) lenient_json: bool,
+    pub lenient_json: bool,
     /// Messages may have other keys than those of OpenAI and ShareGPT.
-    pub(super) more_message_formats: bool,
+    pub more_message_formats: bool,
     /// The default fields include those of Gemini, preference data and annotation tools.
-    pub(super) more_default_fields: bool,
+    pub more_default_fields: bool,
     /// Spans, grids and objects of flags are answers, and end-of-text tokens are removed.
-    pub(super) structured_answers: bool,
+    pub structured_answers: bool,
     /// Parquet's timestamps and single-precision numbers are written as people write them.
-    pub(super) short_parquet_values: bool,
-    pub(super) tool_calls: bool,
+    pub short_parquet_values: bool,
+    pub tool_calls: bool,
     /// Tables may have a token in each row, rows of unequal length, or a separator such as `|||`.
-    pub(super) more_table_layouts: bool,
+    pub more_table_layouts: bool,
     /// A row of group headings above the header of a CSV file is skipped.
-    pub(super) csv_group_headings: bool,
+    pub csv_group_headings: bool,
     /// A cell that is merged over several rows has its value in each of them.
-    pub(super) merged_cells: bool,
+    pub merged_cells: bool,
     /// XML is decoded as it declares, and `<br/>` is a line break.
-    pub(super) xml_encodings_and_breaks: bool,
+    pub xml_encodings_and_breaks: bool,
     /// Reasoning is read from its own fields and content parts, and earlier replies keep theirs.
-    pub(super) reasoning: bool,
+    pub reasoning: bool,
     /// For a reasoning model, a thought between `<|begin_of_thought|>` and its end marker is a trace.
-    pub(super) thought_markers: bool,
+    pub thought_markers: bool,
     /// A template's placeholder may name a list or an object.
-    pub(super) lists_in_templates: bool,
+    pub lists_in_templates: bool,
     /// Valid text is read as it is, except for `data.repairs`. Otherwise every repair applies, some
     /// floats become strings, and a table of one column is split at any separator in it.
-    pub(super) verbatim: bool,
+    pub verbatim: bool,
     /// A JSON number is a number however it is spelled, as in `3.50`, unless a float would lose its value.
-    pub(super) padded_numbers: bool,
+    pub padded_numbers: bool,
     /// A CSV column with a repeated or empty name is read under a name of its own.
-    pub(super) all_csv_columns: bool,
+    pub all_csv_columns: bool,
     /// A table's header is also found below a title or remarks that have several cells.
-    pub(super) table_preambles: bool,
+    pub table_preambles: bool,
     /// Rewards get the numbers and booleans of a table as such, instead of as text.
-    pub(super) column_types: bool,
+    pub column_types: bool,
+    /// With `data.bad_rows = "skip"`, pure distillation in groups still trains on rows without an answer.
+    pub bare_prompts_in_groups: bool,
+    /// Given these options, returns those to try if they don't find a column that the config names.
+    pub column_fallbacks: fn(&Self) -> &'static [&'static Self],
 }
 
 /// How text is decoded that is neither UTF-8 nor UTF-16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LegacyEncoding {
+pub enum LegacyEncoding {
     Detected,
     Windows1252,
     /// The text passes through, so that the parser can report the line that isn't UTF-8.
@@ -77,7 +81,7 @@ pub(crate) enum LegacyEncoding {
 
 /// The layouts of multiple-choice rows that are recognized.
 #[derive(Clone, Copy)]
-pub(crate) enum ChoiceLayouts {
+pub enum ChoiceLayouts {
     All,
     WithoutProdigy,
     ListOrColumns,
@@ -113,6 +117,8 @@ impl ReaderOptions {
         all_csv_columns: true,
         table_preambles: true,
         column_types: true,
+        bare_prompts_in_groups: true,
+        column_fallbacks: |_| &[],
     };
 
     /// Returns the repairs that apply if the config asks for these.
@@ -124,6 +130,16 @@ impl ReaderOptions {
         }
     }
 }
+
+/// Returns the default options, with these switches off.
+#[cfg(test)]
+macro_rules! without {
+    ($($switch:ident),+) => {
+        &const { $crate::ReaderOptions { $($switch: false,)+ ..$crate::ReaderOptions::DEFAULT } }
+    };
+}
+#[cfg(test)]
+pub(crate) use without;
 
 impl Default for &ReaderOptions {
     fn default() -> Self {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tina_config::{BadRows, Repair};
 use tina_reward::task::TaskName;
 
-use crate::{ReaderOptions, RowFormat, SourceExamples, legacy::RELEASE_F375C287, read_examples};
+use crate::{ReaderOptions, RowFormat, SourceExamples, options::without, read_examples};
 
 const SEEDS: u64 = 60;
 const HEADER: [&str; 2] = ["question", "answer"];
@@ -387,7 +387,19 @@ fn a_repair_applies_only_with_its_key_which_a_warning_names() {
 
         let repaired = (case.repaired.map(str::to_owned), Vec::new());
         assert_eq!(read_with(&ReaderOptions::DEFAULT, &[case.repair]), repaired);
-        assert_eq!(read_with(&RELEASE_F375C287, &[]), repaired);
+        assert_eq!(
+            read_with(
+                without!(
+                    verbatim,
+                    padded_numbers,
+                    all_csv_columns,
+                    table_preambles,
+                    column_types
+                ),
+                &[]
+            ),
+            repaired
+        );
     }
     assert!(
         Repair::ALL

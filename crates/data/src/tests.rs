@@ -103,8 +103,8 @@ fn the_digest_tells_of_every_change_in_prompts_and_answers() {
     assert_ne!(digest(&rows[1..]), same);
 }
 
-/// Checks that the prompts of a single-source dataset still have the same hash as in the first
-/// release. A run can only be resumed if the hash matches, so a change would break every existing
+/// Checks that the prompts of a single-source dataset keep their
+/// hash. A run can only be resumed if the hash matches, so a change would break every existing
 /// run.
 #[test]
 fn one_source_has_the_prompts_that_it_always_had() {

@@ -71,7 +71,7 @@ fn read(
             continue;
         }
         for step in stage.after_step.max(expired) + 1..=end {
-            // Earlier releases didn't record which programs scored a step.
+            // Without a record, it is unknown which programs scored a step.
             let Some(record) = journal.update(step)? else {
                 continue;
             };

@@ -222,8 +222,7 @@ impl ModelCard<'_> {
         }
     }
 
-    /// Returns the revision of that repository, which is a commit unless the run is from an earlier
-    /// release.
+    /// Returns the revision of that repository, which is a commit if the run has recorded one.
     fn revision(&self) -> Option<String> {
         match self.config.model.source.parse() {
             Ok(ModelSource::Hub { revision, .. }) => revision,

@@ -95,7 +95,7 @@ pub(crate) fn held_out(
     let examples = dataset.examples_of(&prompts, run.config(), renderer)?;
     let mut found = Vec::new();
     for ((example, system), prompt) in examples.into_iter().zip(prompts) {
-        // A run of an earlier release has no copy of its template, but its evaluations have the tokens
+        // A run may have no copy of its template, but its evaluations have the tokens
         // that were really used. They don't apply if the row itself has changed.
         let row = recorded.remove(&prompt.id);
         let row = row.filter(|row| row.text.contains(example.prompt.trim()));

@@ -357,8 +357,8 @@ mod tests {
         assert!(chat.text().starts_with("{% for tool"));
     }
 
-    fn legacy(text: &str) -> ChatTemplate {
-        ChatTemplate::in_dialect(text, &[], TemplateDialect::Legacy).unwrap()
+    fn in_minijinja(text: &str) -> ChatTemplate {
+        ChatTemplate::in_dialect(text, &[], TemplateDialect::Minijinja).unwrap()
     }
 
     #[test]
@@ -385,7 +385,7 @@ mod tests {
                     .unwrap()
             };
             assert_eq!(render(template(text)), expected);
-            assert_eq!(render(legacy(text)).parse::<Json>().unwrap(), message);
+            assert_eq!(render(in_minijinja(text)).parse::<Json>().unwrap(), message);
         }
     }
 
@@ -395,13 +395,13 @@ mod tests {
         let messages = [ChatMessage::user("d\r\n")];
         let render = |chat: ChatTemplate| chat.render(&messages, true).unwrap();
         assert_eq!(render(template(text)), "a\nb\nc\n\rd\r\n");
-        assert_eq!(render(legacy(text)), "a\r\nb\rc\r\n\rd\r\n");
+        assert_eq!(render(in_minijinja(text)), "a\r\nb\rc\r\n\rd\r\n");
     }
 
     #[test]
-    fn the_legacy_dialect_prints_values_as_it_did() {
+    fn the_minijinja_dialect_prints_values_as_minijinja_does() {
         let text = "{{ small }} {{ 'é' | tojson(ensure_ascii=true) }} {{ '' is sequence }}";
-        let chat = legacy(text).with_arguments(json!({"small": 1e-5}).as_object().unwrap());
+        let chat = in_minijinja(text).with_arguments(json!({"small": 1e-5}).as_object().unwrap());
         assert_eq!(chat.render(&[], true).unwrap(), "0.00001 \"é\" False");
     }
 

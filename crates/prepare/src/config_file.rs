@@ -4,13 +4,13 @@ use std::{path::Path, sync::Arc};
 
 use tina_config::{
     ConfigError, ConfigSource, RunConfig, SetKey, SettingChange, SettingOrigin, Settings, Start,
-    change_rule, documented_key,
+    change_rule,
 };
 use tina_run::{
     folder::JOURNAL_FILE,
     fork::ForkSource,
     journal::{JournalReader, is_in_fingerprint},
-    open::{check_config, follow_moved_run, owning_run},
+    open::{check_config, config_path, follow_moved_run, owning_run},
     settings_history::SettingsHistory,
     working_folder,
 };
@@ -19,13 +19,17 @@ use crate::PrepareError;
 
 /// Reads a config file with overrides (`section.key=value`), as [`RunConfig::load`] does.
 pub fn load_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
-    let config = RunConfig::load(path, sets, check_config)?;
+    let config = RunConfig::load(config_path(path), sets, check_config)?;
     Ok(follow_moved_run(path, config, sets))
 }
 
 /// Reads a config file only to find its run and its cluster. See [`RunConfig::locate`].
 pub fn locate_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
-    Ok(follow_moved_run(path, RunConfig::locate(path, sets)?, sets))
+    Ok(follow_moved_run(
+        path,
+        RunConfig::locate(config_path(path), sets)?,
+        sets,
+    ))
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -60,14 +64,16 @@ pub fn resolve_settings(
         },
         (Some(earlier), _) => Start::Resume(earlier),
     };
-    let mut settings = Settings::resolve(path, owner.as_ref(), sets, start, check_config)?;
+    let mut settings =
+        Settings::resolve(config_path(path), owner.as_ref(), sets, start, check_config)?;
     settings.config = follow_moved_run(path, settings.config, sets);
     if let (StartFrom::Run(run_dir), Some(earlier), None) = (from, &earlier, &owner) {
         follow_working_folder(path, run_dir, &earlier.config, &mut settings.config);
     }
     // A reload compares the config in a run's folder with the journal instead.
     if owner.is_none() && settings.config.has_programs() {
-        settings.choices.source = ConfigSource::new(path, sets, &settings).map(Arc::new);
+        settings.choices.source =
+            ConfigSource::new(config_path(path), sets, &settings).map(Arc::new);
     }
 
     let updates = settings.choices.updates();
@@ -105,8 +111,8 @@ fn follow_working_folder(path: &Path, run_dir: &Path, stored: &RunConfig, config
 }
 
 /// A run with a damaged journal can still be overwritten, with its config as it is written.
-fn owner(config_path: &Path) -> Option<Settings> {
-    last_start(&owning_run(config_path)?).ok()?
+fn owner(path: &Path) -> Option<Settings> {
+    last_start(&owning_run(path)?).ok()?
 }
 
 fn last_start(run_dir: &Path) -> Result<Option<Settings>, PrepareError> {
@@ -197,7 +203,7 @@ fn is_lost(key: &str, earlier: &Settings, settings: &Settings, sets: &[String]) 
     unreported.extend(
         sets.iter()
             .filter_map(|set| set.split('=').next())
-            .map(documented_key),
+            .map(str::to_owned),
     );
     let is_unreported = unreported
         .iter()
@@ -208,9 +214,8 @@ fn is_lost(key: &str, earlier: &Settings, settings: &Settings, sets: &[String]) 
 /// Lists the selected keys as `key = value`, unless they have their defaults.
 fn list_keys(config: &RunConfig, is_selected: impl Fn(&str) -> bool) -> String {
     let text = |key: SetKey| {
-        let name = documented_key(&key.key);
         let is_default = key.default.as_ref() == Some(&key.value);
-        (!is_default && is_selected(&name)).then(|| format!("{name} = {}", key.value))
+        (!is_default && is_selected(&key.key)).then(|| format!("{} = {}", key.key, key.value))
     };
     Vec::from_iter(config.keys().into_iter().filter_map(text)).join(", ")
 }
@@ -243,7 +248,7 @@ fn changed_steps_note(config: &RunConfig, planned: u64, done: u64) -> Option<Str
 
 /// Renders the config as TOML, annotated with where each key was set. See [`RunConfig::explain`].
 pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigError> {
-    RunConfig::explain(path, owner(path).as_ref(), sets, check_config)
+    RunConfig::explain(config_path(path), owner(path).as_ref(), sets, check_config)
 }
 
 #[cfg(test)]
@@ -356,8 +361,7 @@ kind = "numeric"
             Journal::open(&path, fingerprint, "problems", "run-1", |_| {})
                 .map(|(journal, _)| journal)
         };
-        // Simulate a run started by an older release, which had different defaults for these two
-        // keys and lacked a third key.
+        // The run has values that its file lacks, and its fingerprint doesn't know one key.
         let sets = [
             "learner.lr=0.5",
             "reward.0.weight=3",

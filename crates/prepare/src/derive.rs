@@ -32,7 +32,7 @@ pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> 
     let lr = learning_rate(model.config.hidden_size, &LoraConfig::from(&config.lora));
     let first = data.train().next();
     let thinks = first.is_some_and(|prompt| starts_with_reasoning(config, model, &prompt.text));
-    config.eval.problems = Some(config.eval_examples().min(data.held_out_len()));
+    config.eval.examples = Some(config.eval_examples().min(data.held_out_len()));
     config.fill_unset(Derived {
         lr,
         trained_adapter_lr: rounded(lr / TRAINED_ADAPTER_LR_DIVISOR),

@@ -11,7 +11,7 @@ use tina_run::{
     folder::{ADAPTERS, JOURNAL_FILE},
     fork::{ForkPoint, ForkSource},
     improvement::current_improvement,
-    journal::{JournalError, JournalReader},
+    journal::{JournalError, JournalReader, UnrecordedBatch},
     open::ChangedInput,
     provenance::PromptHash,
 };
@@ -229,7 +229,6 @@ impl<'a> Parent<'a> {
             let recorded = RecordedStep {
                 step,
                 stage: self.earlier.settings.stage_of(step).unwrap_or(&current),
-                prompts: self.journal.prompts(RoundId::train(step))?,
             };
             if recorded.needs_teacher() && changed.contains(&ChangedInput::Teacher) {
                 return Err(cannot_rebuild(MissingInput::Teacher));
@@ -242,13 +241,18 @@ impl<'a> Parent<'a> {
             if self.journal.update(step)?.is_some() {
                 continue;
             }
+
+            let batch = UnrecordedBatch::read(&self.journal, step)?;
             // SFT targets end with a stop token.
-            if recorded.needs_examples() && changed.contains(&ChangedInput::StopTokens) {
+            let has_other_targets = batch.needs_examples(&recorded.stage.config)
+                && changed.contains(&ChangedInput::StopTokens);
+            if has_other_targets
+                || batch
+                    .prompts(recorded.stage, &current, &inputs.data)
+                    .is_none()
+            {
                 return Err(cannot_rebuild(MissingInput::Examples));
             }
-            recorded
-                .into_prompts(&current, &inputs.data)
-                .map_err(cannot_rebuild)?;
         }
         Ok(nearest)
     }

@@ -118,7 +118,7 @@ fn invalidated(
         artifacts.insert(Artifact::Scores);
     }
 
-    let was_negated = evaluates_penalty(latest) && !earlier.has_early_evaluations;
+    let was_negated = evaluates_penalty(latest) && !earlier.has_unnegated_penalties;
     if fork.map_or(has_other_rows, |fork| fork.has_other_held_out)
         || programs.has_other_eval_program(&earlier.programs, config)
         || evaluates_penalty(config) != was_negated

@@ -10,10 +10,11 @@ use std::{
 use serde_json::Value;
 use tina_base::digest::Digest;
 use tina_config::{RunConfig, SettingChange};
-use tina_data::{Dataset, EarlierExamples, PromptRenderer};
+use tina_data::{Dataset, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel};
 use tina_run::{
     ProgramIdentity,
+    examples::{self, EarlierExamples},
     folder::{ADAPTERS, EXAMPLES_FILE},
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
@@ -97,8 +98,8 @@ pub struct EarlierStart {
     pub steps_done: u64,
     /// The steps among them that another run has trained.
     pub(crate) inherited_steps: u64,
-    /// Whether evaluations are compared that an earlier release has recorded. It didn't negate a penalty.
-    pub(crate) has_early_evaluations: bool,
+    /// Whether the evaluations so far show a penalty without negating it.
+    pub(crate) has_unnegated_penalties: bool,
     /// Whether this describes the parent of a new fork, which may name other sources on the Hub.
     is_of_parent: bool,
 }
@@ -148,7 +149,7 @@ impl EarlierStart {
             best_steps,
             steps_done,
             inherited_steps: journal.inherited_steps()?,
-            has_early_evaluations: journal.has_early_evaluations()?,
+            has_unnegated_penalties: journal.has_unnegated_penalties()?,
             is_of_parent: false,
         })
     }
@@ -253,7 +254,7 @@ impl EarlierStart {
                 }
                 Ok(commits)
             }
-            // An earlier release recorded no commits. Its digests still reveal an update.
+            // The run has recorded no commits, but its digests still reveal an update.
             (None, Some(_)) => Ok(HubCommits::default()),
             (None, None) => Ok(HubCommits::resolve(config)?),
         }
@@ -340,7 +341,7 @@ impl Inputs {
             // Its braces are text, so they must not make the dataset keep its rows.
             data_config.teacher.system_prompt = Some(String::new());
         }
-        let data = Dataset::for_run(&data_config, &renderer, &note, begun_with)
+        let data = examples::load(&data_config, &renderer, &note, begun_with)
             .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
         // A run that has begun goes on, with a warning.
         if earlier.dataset_digest.is_none() {

@@ -205,7 +205,7 @@ fn check_constraint(
     if constraint_forbids_reasoning(config, text, data) {
         return Err(SequenceError::ReasoningForbidden);
     }
-    if !config.grammar().is_empty() || config.data.form_field.is_some() {
+    if !config.grammar().is_empty() || config.data.constraint_field.is_some() {
         text.tokenizer
             .token_bytes()
             .map_err(SequenceError::CannotConstrain)?;

@@ -194,7 +194,7 @@ pub(crate) fn check_system_prompt(
     Ok(())
 }
 
-/// Counts the training prompts that don't get `teacher.system_prompt` in a run that an earlier release began.
+/// Counts the training prompts that don't get `teacher.system_prompt` in a run that gives it as a prefix.
 pub(crate) fn unprompted_note(
     config: &RunConfig,
     text: &TextModel,
@@ -329,8 +329,8 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
     }
 }
 
-/// Renders the start of the prompt for the policy and for the teacher, by which the runs of earlier releases
-/// give the teacher its prompt. `text` must have the run's chat template.
+/// Renders the start of the prompt for the policy and for the teacher, for a run that gives the teacher its
+/// prompt as a prefix. `text` must have the run's chat template.
 pub fn prompt_prefixes(
     config: &RunConfig,
     text: &TextModel,

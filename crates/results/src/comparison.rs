@@ -60,7 +60,7 @@ impl Comparison {
             RewardAggregation::NormalizeThenSum => {
                 let rewards = config.reward.iter().map(|reward| NormalizedReward {
                     weight: reward.weight,
-                    omits_missing: reward.not_judged == UnscoredPolicy::Omit,
+                    omits_missing: reward.unscored == UnscoredPolicy::Omit,
                 });
                 Self::EachReward(rewards.collect())
             }

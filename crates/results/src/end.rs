@@ -47,7 +47,7 @@ pub enum StopCause {
     Script,
     /// The process that started the run, such as a sweep, has exited.
     ParentExit,
-    /// Earlier releases didn't record the cause.
+    /// The run has no record of the cause.
     #[default]
     Unknown,
 }

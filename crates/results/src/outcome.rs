@@ -69,7 +69,7 @@ impl Outcome {
 
         let mut configured = config.iter().flat_map(|config| &config.reward);
         let configured = configured.find(|reward| reward.name == *deciding.name);
-        let counts_as_zero = configured.is_some_and(|one| one.not_judged == UnscoredPolicy::Zero);
+        let counts_as_zero = configured.is_some_and(|one| one.unscored == UnscoredPolicy::Zero);
         let verifies = configured.is_some_and(|one| one.kind.rule().measures_accuracy());
         let mut value = deciding.value;
         if configured.is_some_and(is_penalty) {
@@ -131,7 +131,7 @@ impl WeightedSum {
             if reward.value.is_some() || reward.share.is_some() {
                 has_value = true;
             } else if !reward.is_inapplicable && configured.weight != 0.0 {
-                match configured.not_judged {
+                match configured.unscored {
                     UnscoredPolicy::Zero => has_value = true,
                     UnscoredPolicy::Omit => has_omitted = true,
                     UnscoredPolicy::Skip => is_skipped = true,

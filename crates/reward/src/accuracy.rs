@@ -16,8 +16,7 @@ section! {
         /// The rule-based verifier that compares the answers. Unset: the general answer verifier
         /// (with `compat`, that of the published code). `boxed` and `numeric` compare like the
         /// rewards of the same name.
-        #[renamed_to = "verifier"]
-        judge: Option<VerifierName> = None;
+        verifier: Option<VerifierName> = None;
         /// Verify only the text after a marker such as `</think>`. The first listed marker that
         /// occurs in the completion is used, at its last occurrence. If none occurs, the answer is
         /// incorrect. Empty: verify the whole completion.
@@ -46,7 +45,7 @@ fn no_empty_text(texts: &[String]) -> Option<String> {
 impl Accuracy {
     fn selected_verifier(&self) -> Verifier {
         let reversed = self.compat == Some(Compat::OpenR1Base);
-        Verifier::from_config(self.judge, self.compat, reversed)
+        Verifier::from_config(self.verifier, self.compat, reversed)
     }
 }
 
@@ -113,12 +112,12 @@ mod tests {
         let reference = ReferenceAnswer::read("4");
         let after = Accuracy {
             after: vec!["</think>".to_owned()],
-            judge: None,
+            verifier: None,
             compat: None,
         };
         let whole = Accuracy {
             after: Vec::new(),
-            judge: None,
+            verifier: None,
             compat: None,
         };
         let rules: [&dyn Rule; 4] = [&whole, &after, &Boxed {}, &Numeric {}];

@@ -19,8 +19,7 @@ section! {
     /// penalised less.
     Cosine {
         /// The verifier that compares the answers, as for `accuracy`.
-        #[renamed_to = "verifier"]
-        judge: Option<VerifierName> = None;
+        verifier: Option<VerifierName> = None;
         /// Length at which the curve ends. Unset: sampling.max_tokens. With the `compat` values `tina`, `open-r1`
         /// and `open-r1-base` it is in characters, and 1000 if unset.
         #[unit = "tokens"]
@@ -44,7 +43,7 @@ section! {
 
 impl Rule for Cosine {
     fn weighs_lengths(&self) -> Option<(Verifier, Option<Compat>)> {
-        let verifier = Verifier::for_length_reward(self.judge, self.compat);
+        let verifier = Verifier::for_length_reward(self.verifier, self.compat);
         Some((verifier, self.compat))
     }
 
@@ -55,7 +54,7 @@ impl Rule for Cosine {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
-        let verifier = Verifier::for_length_reward(self.judge, self.compat);
+        let verifier = Verifier::for_length_reward(self.verifier, self.compat);
         if Compat::is_early(self.compat) && completion.outcome(verifier).lacks_reference() {
             return RewardScore::Scored(1.0).into();
         }

@@ -26,8 +26,7 @@ macro_rules! l1 {
             $(#[doc = $doc])*
             $kind {
                 /// The verifier that compares the answers, as for `accuracy`.
-                #[renamed_to = "verifier"]
-                judge: Option<VerifierName> = None;
+                verifier: Option<VerifierName> = None;
                 /// The requested length. Unset: read from the prompt.
                 #[unit = "tokens"]
                 target: Option<u64> = None;
@@ -48,7 +47,7 @@ macro_rules! l1 {
             fn keys(&self) -> L1Settings<'_> {
                 let usual = regex!(r"Think for (?:a maximum of |maximum )?(\d+) tokens");
                 L1Settings {
-                    verifier: Verifier::for_length_reward(self.judge, self.compat),
+                    verifier: Verifier::for_length_reward(self.verifier, self.compat),
                     target: self.target,
                     pattern: self.target_pattern.as_ref().map_or(usual, |pattern| &pattern.0),
                     compat: self.compat,
@@ -154,7 +153,7 @@ mod tests {
     #[test]
     fn the_target_is_read_from_the_prompt() {
         let rule = L1Exact {
-            judge: None,
+            verifier: None,
             target: None,
             target_pattern: None,
             alpha: 0.0003,

@@ -18,8 +18,7 @@ section! {
     /// Length penalty: completions that are shorter than the others of their group earn more.
     Length {
         /// The verifier that compares the answers, as for `accuracy`.
-        #[renamed_to = "verifier"]
-        judge: Option<VerifierName> = None;
+        verifier: Option<VerifierName> = None;
         /// Reproduce the scores of this published implementation: `tina`, `open-r1`,
         /// `open-r1-base`.
         #[check = Compat::one_of(&Compat::EARLY)]
@@ -29,7 +28,7 @@ section! {
 
 impl Rule for Length {
     fn weighs_lengths(&self) -> Option<(Verifier, Option<Compat>)> {
-        let verifier = Verifier::for_length_reward(self.judge, self.compat);
+        let verifier = Verifier::for_length_reward(self.verifier, self.compat);
         Some((verifier, self.compat))
     }
 
@@ -40,7 +39,7 @@ impl Rule for Length {
     /// Records the completion's length and correctness (1 or 0). `finish` computes the reward once
     /// the whole group is known.
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
-        let verifier = Verifier::for_length_reward(self.judge, self.compat);
+        let verifier = Verifier::for_length_reward(self.verifier, self.compat);
         let measured = completion.measure(verifier, self.compat);
         match measured.map(|(length, correct)| (length, f64::from(correct))) {
             Ok((length, value)) => RuleOutput::Pending(PendingScore { length, value }),

@@ -118,8 +118,7 @@ section! {
         /// program doesn't respond). `skip`: leave the completion out of its group; `zero`: count
         /// the reward as 0; `omit`: sum the other rewards, and skip the completion only if none has
         /// a value, as TRL does for `None`.
-        #[renamed_to = "unscored"]
-        not_judged: UnscoredPolicy = UnscoredPolicy::Skip;
+        unscored: UnscoredPolicy = UnscoredPolicy::Skip;
         /// The datasets of data.sources to which this reward applies, each by its file name, with
         /// or without the extension. Unset: all of them.
         sources: Option<Vec<String>> = None;
@@ -136,7 +135,7 @@ pub struct Reward {
     pub name: String,
     pub weight: f64,
     /// How to handle a completion that this reward can't score.
-    pub not_judged: UnscoredPolicy,
+    pub unscored: UnscoredPolicy,
     /// The names of the datasets to which the reward applies, or `None` if it applies to all.
     pub sources: Option<Vec<String>>,
     /// The conditions for the rows to which the reward applies.
@@ -149,7 +148,7 @@ impl From<RewardKind> for Reward {
         Self {
             name: kind.as_str().to_owned(),
             weight: 1.0,
-            not_judged: UnscoredPolicy::Skip,
+            unscored: UnscoredPolicy::Skip,
             sources: None,
             filter: Vec::new(),
             kind,
@@ -175,7 +174,7 @@ impl Reward {
             ("kind", self.kind.as_str().into()),
             ("name", self.name.as_str().into()),
             ("weight", self.weight.into()),
-            ("unscored", self.not_judged.as_str().into()),
+            ("unscored", self.unscored.as_str().into()),
         ];
         let sources = self.sources.clone().map(|names| ("sources", names.into()));
         let filter = (!self.filter.is_empty()).then(|| ("filter", self.filter.clone().into()));
@@ -221,7 +220,7 @@ impl FromNode for Reward {
         Some(Self {
             name: common.name.unwrap_or_else(|| name.to_owned()),
             weight: common.weight,
-            not_judged: common.not_judged,
+            unscored: common.unscored,
             sources: common.sources,
             filter: common.filter,
             kind: kind.read_keys(entries, path, reader)?,

@@ -64,7 +64,7 @@ impl Attempt {
     }
 
     /// The run doesn't depend on its record. If the disk is full, the outdated one is removed, and
-    /// readers treat the folder like one of an earlier release.
+    /// readers infer how the run ended.
     fn write(&self, run_dir: &Path) {
         let path = run_dir.join(ATTEMPT_FILE);
         let json = serde_json::to_string(self).map_err(io::Error::from);
@@ -138,7 +138,7 @@ pub fn end_reason(
     Ok(is_gone.then_some(EndReason::Killed))
 }
 
-/// Infers the end of a run that has no record: one of an earlier release or of the Tinker API, or
+/// Infers the end of a run that has no record, such as one of the Tinker API, or
 /// one that was restored from `run.store`.
 fn infer_end(
     run_dir: &Path,

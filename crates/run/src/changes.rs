@@ -14,7 +14,7 @@ use crate::{
 
 /// Reads the changes of the run in `run_dir`, oldest first.
 pub fn read(journal: &JournalReader, run_dir: &Path) -> Result<Vec<RunChange>, JournalError> {
-    // Evaluations and the runs of early releases have no history.
+    // An evaluation, for example, records no history.
     if journal.settings_history()?.is_none() {
         return Ok(Vec::new());
     }

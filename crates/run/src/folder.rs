@@ -371,7 +371,7 @@ impl RunFolder {
             let path = self.path.join(part);
             fs::create_dir_all(&path).map_err(|source| FolderError::file(&path, &source))?;
         }
-        self.replace(CONFIG_FILE, &config.to_documented_toml())
+        self.replace(CONFIG_FILE, &config.to_toml())
     }
 
     pub fn path(&self) -> &Path {

@@ -16,7 +16,7 @@
 //!   [`teacher_adapter`] keeps the teacher.
 //! - [`public`] has what may be shown of a run to others.
 //! - [`rollouts`] exports the completions that the steps sampled, and [`sampling`] has their parameters.
-//! - `upgrade` supplies what earlier releases didn't record.
+//! - [`examples`] loads its dataset, and `upgrade` brings whatever is read into today's format.
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
 //! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
 //!   its warnings and the error of a failed run, and [`logs`] the output of its child processes.
@@ -27,6 +27,7 @@ pub mod atomic;
 pub mod attempt;
 pub mod changes;
 pub mod corrections;
+pub mod examples;
 pub mod folder;
 pub mod fork;
 mod identity;

@@ -11,12 +11,12 @@ const SEPARATOR: char = '/';
 
 /// Maps names such as `grading.py (reward.0.path)` to a SHA-256, so it stays the same when the run moves to
 /// another machine. A Python program's own file also has a digest of all code that the program can reach.
-/// Earlier releases recorded neither that nor imported modules.
+/// Only the digests that both of two identities have are compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramIdentity(BTreeMap<String, String>);
 
 impl ProgramIdentity {
-    /// Parses the result of [`Self::to_json`]. Runs of early releases have an empty text.
+    /// Parses the result of [`Self::to_json`]. An empty text is an empty identity.
     pub fn from_json(text: &str) -> Self {
         serde_json::from_str(text).unwrap_or_default()
     }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_an_earlier_release_is_compared_by_its_whole_files() {
+    fn a_record_without_program_digests_is_compared_by_its_whole_files() {
         let was = ProgramIdentity::from_json(&format!(r#"{{"{REWARD}": "a"}}"#));
         assert!(identity("a/p", None).is_confirmed_by(&was));
         assert_eq!(identity("b/p", None).changed_since(&was), [REWARD]);

@@ -142,7 +142,6 @@ pub struct StepRollouts {
     completions: Vec<Arc<Completion>>,
     /// This has an entry for each completion of the batch, even if no advantage was recorded.
     advantages: HashMap<SampleId, Option<f64>>,
-    /// Early releases recorded none.
     pub update: Option<UpdateRecord>,
 }
 
@@ -185,7 +184,7 @@ impl StepRollouts {
             reference: &prompt.reference,
             completion: &completion.text,
             truncated: completion.is_truncated(),
-            // A crash, or an earlier release, may have left the rewards of a replaced group pending.
+            // A crash may have left the rewards of a replaced group pending.
             reward: completion.total_reward(),
             rewards: rewards.clone().map(|one| (&*one.name, one.value)).collect(),
             metrics: rewards.flat_map(RewardValue::named_metrics).collect(),

@@ -9,7 +9,7 @@ use tina_config::{Choices, RunConfig, Settings};
 use crate::{
     ProgramIdentity,
     journal::{JournalError, JournalReader, JournalWrite, fingerprint},
-    upgrade::settings::{PartialChoices, unrecorded_stage},
+    upgrade,
 };
 
 /// A config that applies from the step after `after_step` on.
@@ -28,7 +28,6 @@ pub struct StageDigests {
     pub dataset: String,
     /// The digests of the teacher's model and adapter, as far as they are known.
     pub teacher: [Option<String>; 2],
-    /// Early releases recorded none.
     #[serde(default)]
     pub programs: ProgramIdentity,
 }
@@ -50,8 +49,6 @@ pub(crate) struct StoredStage {
     pub(crate) is_reloaded: bool,
     /// Only the last stage has these.
     pub(crate) choices: Option<Choices>,
-    #[serde(flatten, skip_serializing)]
-    pub(crate) partial_choices: PartialChoices,
 }
 
 /// The stages are ordered by step, and the first one starts the run.
@@ -65,28 +62,18 @@ pub struct SettingsHistory {
 impl SettingsHistory {
     /// Reads the history of the run in `run_dir`.
     pub fn read(journal: &JournalReader, run_dir: &Path) -> Result<Self, JournalError> {
-        let stored: Vec<StoredStage> = match journal.settings_history()? {
-            Some(json) => serde_json::from_str(&json).map_err(|error| journal.damaged(error))?,
-            None => Vec::from_iter(unrecorded_stage(journal, run_dir)?),
-        };
-
-        let mut stages = Vec::new();
-        for stage in &stored {
+        let mut history = Self::default();
+        for stage in upgrade::settings::stages(journal, run_dir)? {
             let config = RunConfig::from_toml(&stage.config);
-            stages.push(Stage {
+            history.stages.push(Stage {
                 after_step: stage.after_step,
                 config: config.map_err(|error| JournalError::Other(error.to_string()))?,
-                digests: stage.digests.clone(),
+                digests: stage.digests,
                 is_reloaded: stage.is_reloaded,
             });
+            history.choices = stage.choices.unwrap_or_default();
         }
-
-        let (Some(last), Some(latest)) = (stored.last(), stages.last()) else {
-            return Ok(Self::default());
-        };
-        let infer = || last.partial_choices.complete(&latest.config);
-        let choices = last.choices.clone().unwrap_or_else(infer);
-        Ok(Self { stages, choices })
+        Ok(history)
     }
 
     pub fn stages(&self) -> &[Stage] {
@@ -157,7 +144,7 @@ impl SettingsHistory {
             config: stage.config.to_toml(),
             digests: stage.digests.clone(),
             is_reloaded: stage.is_reloaded,
-            ..StoredStage::default()
+            choices: None,
         });
         let mut stored = Vec::from_iter(stored);
         if let Some(last) = stored.last_mut() {

@@ -3,13 +3,16 @@
 
 use std::{
     env, fs,
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
 
-use crate::folder::{FolderError, RunFolder, WORKING_FOLDER_FILE};
+use crate::{
+    folder::{FolderError, RunFolder, WORKING_FOLDER_FILE},
+    upgrade,
+};
 
 #[derive(Serialize, Deserialize)]
 struct Record {
@@ -45,7 +48,7 @@ pub fn find(run_dir: &Path, stored: &RunConfig) -> Option<PathBuf> {
     let record: Option<Record> = serde_json::from_str(&text).ok();
     let depth = match &record {
         Some(record) => record.depth(),
-        None => unrecorded_depth(stored),
+        None => upgrade::working_folder::depth(stored),
     };
 
     // A project that was moved or copied along with its runs has its own programs.
@@ -59,18 +62,6 @@ pub fn find(run_dir: &Path, stored: &RunConfig) -> Option<PathBuf> {
     let folder = project.map(Path::to_owned).or(recorded)?;
     let current = env::current_dir().and_then(|folder| folder.canonicalize());
     (current.ok().as_ref() != Some(&folder)).then_some(folder)
-}
-
-/// Earlier releases recorded no folder, but a `run.dir` such as `runs` tells the way back to it. With any other,
-/// the current folder is the best guess, if it has the programs.
-fn unrecorded_depth(stored: &RunConfig) -> Option<usize> {
-    let run_dir = stored.run_dir();
-    let is_name = |part| matches!(part, Component::Normal(_));
-    if run_dir.components().all(is_name) {
-        return Some(run_dir.components().count());
-    }
-    let has_programs = stored.relative_programs_in(Path::new("")).is_some();
-    (!has_programs).then_some(2)
 }
 
 impl Record {
@@ -109,18 +100,5 @@ mod tests {
         assert_eq!(find(&run_dir, &stored), Some(original));
         fs::write(copy.join("game.py"), "").unwrap();
         assert_eq!(find(&run_dir, &stored), Some(copy));
-    }
-
-    #[test]
-    fn without_a_record_run_dir_leads_back_to_the_working_folder() {
-        // Tests are started in this crate's folder, which has a `src/lib.rs`.
-        let depth = |dir: &str, file: &str| {
-            let keys = format!("run.dir = '{dir}'\nalgorithm.advantage_path = '{file}'");
-            unrecorded_depth(&config(&keys))
-        };
-        assert_eq!(depth("runs", "src/lib.rs"), Some(2));
-        assert_eq!(depth("out/runs", "src/lib.rs"), Some(3));
-        assert_eq!(depth("../runs", "src/lib.rs"), None);
-        assert_eq!(depth("../runs", "missing.py"), Some(2));
     }
 }

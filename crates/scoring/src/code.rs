@@ -1,8 +1,7 @@
 //! Computes the `code` reward in a sandbox.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
-use tina_base::digest::{hex, sha256};
 use tina_config::RunConfig;
 use tina_data::{read_tests, rows::Row};
 use tina_reward::{
@@ -15,13 +14,6 @@ use crate::{
     programs::ProgramResponse,
     sandbox::{ExecutionError, OpenError, Sandbox, TestResults, TestsError, Until},
 };
-
-/// The SHA-256 of each released version of `unit_tests.py`, which `tina init` used to copy.
-const RELEASED_SCRIPTS: [&str; 2] = [
-    "813508bb6d931d80a892f98ec3f94408ca2bf4fcd0f0371a608322f2d16b89b4",
-    "dc7881d82ba605bf3b3b53ddc8d3bf757d4f1835a18b1ee3e6a1d8b1a4f53e83",
-];
-const CURRENT_SCRIPT: &[u8] = include_bytes!("../../../examples/rewards/unit_tests.py");
 
 /// Why a `code` reward has no sandbox. Every completion that waits for it receives a clone.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -50,32 +42,20 @@ pub struct SandboxCheckError {
 
 pub(crate) struct CodeScorer {
     keys: Code,
-    /// Whether the config names `unit_tests.py`. It had no sandbox, so none is required for it.
-    replaces_script: bool,
     sandbox: OnceCell<Result<Sandbox, SandboxUnavailable>>,
     slots: Semaphore,
 }
 
 impl CodeScorer {
-    /// Returns the scorer of a `code` reward, or of a reward that names an unchanged `unit_tests.py`.
+    /// Returns `None` unless the reward's kind is `code`.
     pub(crate) fn for_reward(reward: &Reward) -> Option<Self> {
-        let keys = match &reward.kind {
-            RewardKind::Code(keys) => keys.clone(),
-            RewardKind::External(program) => match &program.command[..] {
-                [interpreter, .., script] if is_unit_tests_script(Path::new(script)) => Code {
-                    partial: true,
-                    interpreter: interpreter.clone(),
-                    ..Code::default()
-                },
-                _ => return None,
-            },
-            _ => return None,
+        let RewardKind::Code(keys) = &reward.kind else {
+            return None;
         };
         Some(Self {
-            replaces_script: !matches!(reward.kind, RewardKind::Code(_)),
-            slots: Semaphore::new(crate::sandbox::slots(&keys)),
+            keys: keys.clone(),
             sandbox: OnceCell::new(),
-            keys,
+            slots: Semaphore::new(crate::sandbox::slots(keys)),
         })
     }
 
@@ -95,11 +75,7 @@ impl CodeScorer {
             ..self.keys.clone()
         };
         let unisolated = Sandbox::open(&without_isolation).await;
-        let unisolated = unisolated.map_err(|error| SandboxUnavailable::Unusable(error.into()))?;
-        if self.replaces_script {
-            tracing::warn!("the model's code runs with your files and network, because {reason}");
-            return Ok(unisolated);
-        }
+        unisolated.map_err(|error| SandboxUnavailable::Unusable(error.into()))?;
 
         let advice = match reason {
             OpenError::NoNamespaces(_) => crate::sandbox::namespace_advice(),
@@ -177,20 +153,9 @@ fn scored(reward: f64, reason: String) -> ProgramResponse {
     }
 }
 
-fn is_unit_tests_script(path: &Path) -> bool {
-    if path.file_name().is_none_or(|name| name != "unit_tests.py") {
-        return false;
-    }
-    let is_known = |text: Vec<u8>| {
-        text == CURRENT_SCRIPT || RELEASED_SCRIPTS.contains(&hex(&sha256(&text)).as_str())
-    };
-    std::fs::read(path).is_ok_and(is_known)
-}
-
 /// Checks that the code rewards of a config can run, so that a command fails before it loads a
-/// model. Returns notes for the user.
-pub(crate) async fn check_sandboxes(config: &RunConfig) -> Result<Vec<String>, SandboxCheckError> {
-    let mut notes = Vec::new();
+/// model.
+pub(crate) async fn check_sandboxes(config: &RunConfig) -> Result<(), SandboxCheckError> {
     for (at, reward) in config.reward.iter().enumerate() {
         let Some(scorer) = CodeScorer::for_reward(reward) else {
             continue;
@@ -199,12 +164,6 @@ pub(crate) async fn check_sandboxes(config: &RunConfig) -> Result<Vec<String>, S
             .sandbox()
             .await
             .map_err(|source| SandboxCheckError { reward: at, source })?;
-        if scorer.replaces_script {
-            notes.push(format!(
-                "reward.{at}: unit_tests.py is replaced by the built-in reward, which corrects its errors; \
-                 to say so in the config, write kind = \"code\" and partial = true"
-            ));
-        }
     }
-    Ok(notes)
+    Ok(())
 }

@@ -21,8 +21,8 @@ pub enum NotReady {
     Advantage(#[from] AdvantageError),
 }
 
-/// Checks the programs, API keys and sandboxes of the config in `file`, and returns notes for the user.
-pub async fn check_rewards(config: &RunConfig, file: &Path) -> Result<Vec<String>, NotReady> {
+/// Checks the programs, API keys and sandboxes of the config in `file`.
+pub async fn check_rewards(config: &RunConfig, file: &Path) -> Result<(), NotReady> {
     config.check_programs_and_keys(file)?;
     AdvantageFunction::load(config, &ProgramSnapshot::default(), None).await?;
 

@@ -12,7 +12,7 @@ use std::{
 use tina_base::{atomic_file::replace_file, shell};
 use tina_config::{FILE_KEYS, RunConfig, SettingChange, scheme};
 use tina_prepare::{Input, Preflight, changed_programs};
-use tina_run::folder::CONFIG_FILE;
+use tina_run::{folder::CONFIG_FILE, open::parse_stored_config};
 
 use crate::{SweepError, plan::Member};
 
@@ -28,7 +28,7 @@ pub(crate) fn stored_config(config: &RunConfig) -> Result<RunConfig, SweepError>
     let path = config.run_dir().join(CONFIG_FILE);
     let shown = shell::short_path(&path);
     let text = fs::read_to_string(&path).map_err(SweepError::in_file(&shown))?;
-    RunConfig::from_toml(&text).map_err(|reason| SweepError::StoredConfig {
+    parse_stored_config(&text, &config.run_dir()).map_err(|reason| SweepError::StoredConfig {
         path: shown,
         reason: Box::new(reason),
     })

@@ -4,7 +4,6 @@ use std::{path::PathBuf, str::FromStr};
 
 use itertools::Itertools as _;
 use tina_base::digest::{hex, sha256};
-use tina_config::documented_key;
 
 const SEED: &str = "run.seed";
 /// The sweep sets these keys itself.
@@ -43,14 +42,13 @@ pub enum GridError {
 /// A key and its values, as `--set` would take them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Axis {
-    /// The key as the user spelled it, because the members of earlier sweeps are named after that.
     pub key: String,
     values: Vec<String>,
 }
 
 impl Axis {
     pub(crate) fn varies(&self, key: &str) -> bool {
-        documented_key(&self.key) == documented_key(key)
+        self.key == key
     }
 }
 
@@ -132,12 +130,7 @@ pub struct Member {
 
 /// Returns every combination of a config and the axes' values, in the order in which they were given.
 pub fn expand(configs: &[PathBuf], axes: &[Axis]) -> Result<Vec<Setting>, GridError> {
-    if let Some(key) = axes
-        .iter()
-        .map(|axis| documented_key(&axis.key))
-        .duplicates()
-        .next()
-    {
+    if let Some(key) = axes.iter().map(|axis| axis.key.clone()).duplicates().next() {
         return Err(GridError::RepeatedKey(key));
     }
     let sizes = axes.iter().map(|axis| axis.values.len());
@@ -286,10 +279,6 @@ mod tests {
             (&["a=1,1"], "twice"),
             (&["a=1e-3,0.001"], "two runs would be named a=1e-3"),
             (&["a=1", "a=2"], "varied twice"),
-            (
-                &["warmup.ramp_steps=1", "sft.warmup_steps=2"],
-                "sft.warmup_steps is varied twice",
-            ),
             (&["run.name=a,b"], "the sweep sets it"),
         ] {
             let error = names(&["c.toml"], axes).unwrap_err().to_string();

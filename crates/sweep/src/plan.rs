@@ -81,9 +81,7 @@ impl Member {
 
         let config = given.clone();
         let checked = threads::run_blocking(move || preflight(config)).await??;
-        for text in check_rewards(&checked.config, config_file).await? {
-            note(format!("note: {text}"));
-        }
+        check_rewards(&checked.config, config_file).await?;
         changes::check_unchanged(&checked)?;
         Ok(Self {
             given,

@@ -175,7 +175,7 @@ impl Checkpoints {
     /// settings.
     pub(crate) fn config(&self, run: &str, lora: &LoraConfig) -> Result<String, HttpError> {
         let config = RunConfig::for_adapter(run, &self.source.to_string(), lora);
-        Ok(config.map_err(HttpError::internal)?.to_documented_toml())
+        Ok(config.map_err(HttpError::internal)?.to_toml())
     }
 
     pub(crate) fn folder(&self, place: &TinkerPath) -> PathBuf {

@@ -280,7 +280,7 @@ class RolloutTrainer(Trainer):
             {"kind": "caller", "name": name, "weight": weight, "unscored": "omit"}
             for name, weight in zip(self.reward_func_names, self._weights(), strict=True)
         ]
-        # The default is the initial adapter. It is left unset, so that runs of older releases resume with their own.
+        # The default is the initial adapter. It is left unset, so that a resumed run keeps its own.
         reference = None if self._has_reference_adapter or self.beta == 0 else "base"
         return {**self._algorithm_keys(), "algorithm.kl_reference": reference, "reward": rewards}
 

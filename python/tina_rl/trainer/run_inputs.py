@@ -35,8 +35,8 @@ _RESERVED_KEYS = {
     "algorithm.completions_per_prompt",
     "algorithm.iterations",
 }
-# Releases that didn't order the rows themselves also derived these keys differently.
-_KEYS_OF_EARLIER_RELEASES = ("run.seed", "algorithm.prompts_per_step", "sampling.stop_token_ids")
+# A run whose rows the binary orders keeps its stored values of these keys.
+_KEYS_KEPT_WITHOUT_BATCHES = ("run.seed", "algorithm.prompts_per_step", "sampling.stop_token_ids")
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class RunInputs:
         self._config = folder / "config.toml"
         self._batches = folder / "batches.json"
         self._is_resumed = is_resumed
-        self._is_from_earlier_release = is_resumed and not self._batches.exists()
+        self._has_order_of_binary = is_resumed and not self._batches.exists()
 
     def write_config(self, method_keys: Keys, files: ModelFiles, chat_template: str | None) -> Path:
         run_dir = self._folder.parent
@@ -80,14 +80,14 @@ class RunInputs:
         if keys["data.chat"] and chat_template:
             keys["data.chat_template"] = self._folder / "chat_template.jinja"
             keys["data.chat_template"].write_text(chat_template, encoding="utf-8")
-        if self._is_from_earlier_release:
+        if self._has_order_of_binary:
             stored = self._config.read_text(encoding="utf-8")
-            keys.update({key: _toml.read_plain_value(stored, key) for key in _KEYS_OF_EARLIER_RELEASES})
+            keys.update({key: _toml.read_plain_value(stored, key) for key in _KEYS_KEPT_WITHOUT_BATCHES})
         self._config.write_text(_toml.dumps(keys), encoding="utf-8")
         return self._config
 
     def _keys_for_stored_dtype(self, keys: Keys) -> Keys:
-        """A run can't change its dtype, although what `fp16=True` selects depends on the machine and the release."""
+        """A run can't change its dtype, although what `fp16=True` selects depends on the machine."""
         stored = _toml.read_plain_value(self._config.read_text(encoding="utf-8"), "model.dtype")
         if {stored, keys["model.dtype"]} != {"auto", "f16"}:
             return {}
@@ -95,7 +95,7 @@ class RunInputs:
 
     def write_batches(self, batches: Sequence[Sequence[int]]) -> Path | None:
         """Returns `None` for a run that has to continue in the order that the binary chose."""
-        if self._is_from_earlier_release:
+        if self._has_order_of_binary:
             return None
         self._batches.write_text(json.dumps(batches, separators=(",", ":")), encoding="utf-8")
         return self._batches

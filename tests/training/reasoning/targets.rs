@@ -1,13 +1,10 @@
 //! Tests the text that SFT trains on, for each way in which datasets store reasoning.
 
 use serde_json::{Value, json};
-use tina_data::{
-    Dataset, PromptRenderer, ReaderOptions,
-    legacy::{RELEASE_1C886022, RELEASE_96BBB406},
-    sft_schedule,
-};
+use tina_data::{Dataset, PromptRenderer, ReaderOptions, sft_schedule};
 use tina_prepare::load_config;
 use tina_reply::ThinkTags;
+use tina_run::examples::{self, EarlierExamples, options_named};
 
 use super::{
     scripted::{END, Scripted, TagTokens, Template},
@@ -44,7 +41,11 @@ fn resumed(model: Scripted, row: &Value, more: &str, options: &'static ReaderOpt
     let digest = Dataset::read(&config, &renderer, options, &|_| {})
         .unwrap()
         .digest();
-    let data = Dataset::read_again(&config, &renderer, &|_| {}, Some(&digest)).unwrap();
+    let earlier = EarlierExamples {
+        file: None,
+        digest: Some(&digest),
+    };
+    let data = examples::load(&config, &renderer, &|_| {}, earlier).unwrap();
 
     let schedule = sft_schedule(&config, &text, &data, &Default::default()).unwrap();
     let example = &schedule.steps[0][0];
@@ -185,7 +186,7 @@ fn earlier_replies_share_the_sequence_only_if_the_template_keeps_their_reasoning
 #[test]
 fn a_run_that_began_without_the_reasoning_resumes_without_it() {
     let row = conversation(&[json!({"content": "4", "reasoning_content": "Hm."})]);
-    let found = resumed(model(Template::Plain), &row, "", &RELEASE_1C886022);
+    let found = resumed(model(Template::Plain), &row, "", options_named("1c886022"));
     assert_eq!(found.targets, ["4"]);
 }
 
@@ -197,7 +198,7 @@ fn a_run_that_took_a_call_from_a_scratch_pad_resumes_with_it() {
         model(Template::Plain),
         &row,
         "reward = [{kind = 'tool_call'}]",
-        &RELEASE_1C886022,
+        options_named("1c886022"),
     );
     assert_eq!(found.targets, [call]);
 }
@@ -217,7 +218,12 @@ fn thought_markers_stay_text_for_other_models_and_in_earlier_runs() {
     let row = conversation(&[json!({"content": MARKED})]);
     let plain = Scripted::new(Template::Plain, TagTokens::Characters);
     assert_eq!(trained(plain, &row, "").targets, [MARKED]);
-    let earlier = resumed(model(Template::Switchable), &row, "", &RELEASE_96BBB406);
+    let earlier = resumed(
+        model(Template::Switchable),
+        &row,
+        "",
+        options_named("96bbb406"),
+    );
     assert_eq!(
         earlier.targets,
         [format!("<think>\n\n</think>\n\n{MARKED}")]

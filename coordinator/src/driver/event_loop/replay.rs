@@ -5,7 +5,7 @@ use tina_base::{RoundId, Version, threads};
 use tina_prepare::replay::{MissingInput, RecordedStep};
 use tina_results::Group;
 use tina_run::{
-    journal::{JournalError, JournalReader, PromptRow, UpdateRecord},
+    journal::{JournalError, JournalReader, UnrecordedBatch, UpdateRecord},
     settings_history::Stage,
 };
 use tina_scheduler::StreamId;
@@ -20,9 +20,13 @@ pub(in crate::driver) struct StoredBatch {
     version: Version,
     stage: Box<Stage>,
     groups: Vec<Group>,
-    /// Earlier releases wrote no record, so theirs is rebuilt from `prompts`.
-    record: Option<UpdateRecord>,
-    prompts: Vec<PromptRow>,
+    record: BatchRecord,
+}
+
+#[derive(Debug)]
+enum BatchRecord {
+    Recorded(UpdateRecord),
+    Unrecorded(UnrecordedBatch),
 }
 
 impl StoredBatch {
@@ -34,8 +38,10 @@ impl StoredBatch {
             version: Version { digest, ..held },
             stage: Box::new(stage),
             groups: groups.into_iter().map(|group| group.completions).collect(),
-            record: journal.update(step)?,
-            prompts: journal.prompts(RoundId::train(step))?,
+            record: match journal.update(step)? {
+                Some(record) => BatchRecord::Recorded(record),
+                None => BatchRecord::Unrecorded(UnrecordedBatch::read(journal, step)?),
+            },
         })
     }
 }
@@ -82,12 +88,12 @@ impl EventLoop {
         let recorded = RecordedStep {
             step,
             stage: &stored.stage,
-            prompts: stored.prompts.clone(),
         };
         recorded.check_teacher(current)?;
-        if let Some(record) = &stored.record {
-            return Ok(record.clone());
-        }
+        let unrecorded = match &stored.record {
+            BatchRecord::Recorded(record) => return Ok(record.clone()),
+            BatchRecord::Unrecorded(batch) => batch,
+        };
 
         // A script may resume with other rows. Without recorded SFT targets, those rows are used.
         let config = &stored.stage.config;
@@ -95,7 +101,8 @@ impl EventLoop {
             self.add_prompts_to_provenance(step);
             self.prompts.of_round(RoundId::train(step))
         } else {
-            recorded.into_prompts(current, self.prompts.dataset())?
+            let prompts = unrecorded.prompts(&stored.stage, current, self.prompts.dataset());
+            prompts.ok_or(MissingInput::Examples)?
         };
         let batch = StepBatch {
             config,

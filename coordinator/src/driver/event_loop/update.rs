@@ -230,7 +230,7 @@ impl EventLoop {
 
     /// The file follows the journal, because what it has in addition counts as the user's edit.
     fn save_config(&mut self, message: String, reply: ChangeReply) {
-        let (path, text) = (self.config_path(), self.config.to_documented_toml());
+        let (path, text) = (self.config_path(), self.config.to_toml());
         self.answer_once_stored(message, reply, async move {
             let writing = threads::run_blocking(move || {
                 replace_file(&path, &text)

@@ -54,11 +54,7 @@ fn a_stored_run_keeps_its_first_reward_as_accuracy_and_resamples_by_the_sum() {
         Start::New,
     );
     stored.choices.origins.remove("eval.reward");
-    let text = stored
-        .config
-        .to_toml()
-        .replace("resample_on = \"accuracy\"\n", "");
-    stored.config = RunConfig::from_toml(&text).unwrap();
+    stored.config.algorithm.resample_on = crate::ResampleOn::Reward;
 
     for start in [Start::Resume(&stored), fork_of(&stored)] {
         let config = from_file(&rewards("ab"), resamples, start).config;
@@ -250,7 +246,7 @@ fn sft_starts_gently_on_a_trained_adapter() {
     // A run that has derived another schedule keeps it, and so does a fork after its SFT steps.
     let mut earlier = new("lora.init_from=/ sft.steps=40");
     earlier.config.sft.lr = Some(6e-4);
-    earlier.config.sft.ramp_steps = Some(0);
+    earlier.config.sft.warmup_steps = Some(0);
     let fork = Start::Fork {
         parent: &earlier,
         step: 40,
@@ -258,45 +254,4 @@ fn sft_starts_gently_on_a_trained_adapter() {
     for start in [Start::Resume(&earlier), fork] {
         assert_eq!(schedule(&from_file(REWARDS, "", start)), (6e-4, 0));
     }
-}
-
-#[test]
-fn a_fork_of_an_earlier_release_inherits_what_it_did_in_that_release() {
-    let forked = |sets: &str| {
-        let config = from_file(REWARDS, sets, Start::New).config;
-        let choices = Choices::infer(
-            &config,
-            &["sampling.top_k".to_owned()],
-            &["learner.lr".to_owned()],
-        );
-        let changes = "sampling.max_tokens=200 algorithm.max_staleness=2 sft.steps=1";
-        from_file(REWARDS, changes, fork_of(&Settings { config, choices })).config
-    };
-
-    let derived = forked("sampling.top_k=5");
-    assert_eq!(
-        (
-            derived.eval_max_tokens(),
-            derived.sampling.top_k,
-            derived.learner.lr
-        ),
-        (200, 0, Some(1e-4))
-    );
-    assert_eq!(derived.algorithm.importance().as_str(), "token");
-    assert!(derived.to_toml().contains("max_len = 200"));
-
-    let chosen = forked(
-        "eval.max_tokens=70 reward.1.max_len=80 algorithm.max_staleness=4 algorithm.importance=none",
-    );
-    assert_eq!(chosen.eval_max_tokens(), 70);
-    assert_eq!(chosen.algorithm.importance().as_str(), "none");
-    assert!(chosen.to_toml().contains("max_len = 80"));
-
-    let parent = Settings {
-        choices: Choices::infer(&derived, &[], &[]),
-        config: derived,
-    };
-    let fork = from_folder(&parent, "sampling.max_tokens=300", fork_of(&parent));
-    assert_eq!(fork.config.eval_max_tokens(), 200);
-    assert!(!fork.choices.contains("eval.max_tokens"));
 }

@@ -247,7 +247,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, ExampleError>
     let key = "data.answer_template";
     let reference = |answer| fill(&format.answer_template, Some(answer), key);
     let references: Vec<String> = answers.iter().map(reference).collect::<Result<_, _>>()?;
-    let grammar = match &format.form_field {
+    let grammar = match &format.constraint_field {
         Some(name) => grammar(row, name)?,
         None => String::new(),
     };

@@ -35,7 +35,7 @@ pub struct RowFormat {
     /// is `None`, such fields are detected by their names.
     pub context_fields: Option<Vec<String>>,
     /// The field with each row's constraint for structured output, if there is one.
-    pub form_field: Option<String>,
+    pub constraint_field: Option<String>,
     /// The field with the tests whose function the question must name.
     pub signature_from: Option<String>,
     /// The reader for function-calling rows. Whether a source needs it is detected from its first
@@ -96,7 +96,7 @@ impl Default for RowFormat {
             task: None,
             merges_rows: false,
             context_fields: None,
-            form_field: None,
+            constraint_field: None,
             signature_from: None,
             tools: None,
             parts: Parts::default(),
@@ -157,7 +157,7 @@ impl RowFormat {
             .chain(self.parts.fields().map(String::as_str))
             .chain(self.filter.iter().map(Filter::field))
             .chain(self.reasoning_field.as_deref())
-            .chain(self.form_field.as_deref())
+            .chain(self.constraint_field.as_deref())
             .chain(self.signature_from.as_deref())
             // In templates, `question` and `answer` are placeholders rather than field names.
             .chain(templates.filter(|name| !["question", "answer"].contains(name)))

@@ -1,9 +1,9 @@
 //! What the rewards need of a row, and which rows their filters select.
 
-use tina_config::RunConfig;
+use tina_config::{BadRows, RunConfig};
 use tina_reward::{Reward, RewardKind};
 
-use crate::{Filter, rows::Row};
+use crate::{Filter, ReaderOptions, rows::Row};
 
 /// The conditions of a reward, and what the reward needs of the rows that meet them.
 #[derive(Clone, Debug)]
@@ -17,11 +17,15 @@ pub struct RowReward {
 }
 
 impl RowReward {
-    pub(crate) fn new(config: &RunConfig, reward: &Reward) -> Self {
+    pub(crate) fn new(config: &RunConfig, reward: &Reward, options: &ReaderOptions) -> Self {
+        let verifies = reward.kind.rule().verifier().is_some();
+        let skips_bare_prompts = !options.bare_prompts_in_groups
+            && config.data.bad_rows == BadRows::Skip
+            && config.algorithm.completions_per_prompt > 1;
         Self {
             filter: filter_of(reward),
-            needs_answer: config.requires_references(reward),
-            verifies: reward.kind.rule().verifier().is_some(),
+            needs_answer: config.requires_references(reward) || (verifies && skips_bare_prompts),
+            verifies,
             is_function: matches!(reward.kind, RewardKind::Python(_)),
         }
     }

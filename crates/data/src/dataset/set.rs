@@ -9,7 +9,7 @@
 
 pub(crate) mod finder;
 mod measurable;
-mod preparation;
+pub(crate) mod preparation;
 mod split;
 pub(crate) mod stored;
 mod suites;
@@ -62,7 +62,7 @@ pub struct Dataset {
     prompts: Arc<PackedPrompts>,
     /// The source of each prompt, from which a resumed run repeats the split.
     unsplit: Arc<PromptIndex>,
-    /// What a run stores of this dataset. Only [`Dataset::for_run`] sets it.
+    /// What a run stores of this dataset. Only [`Dataset::with_snapshot`] sets it.
     snapshot: Option<Arc<stored::ExampleSnapshot>>,
     /// The indices of the training prompts, grouped into pools that are sampled separately. There
     /// is a single pool by default, one per source if sources have weights, and one per label with

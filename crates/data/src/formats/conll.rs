@@ -356,9 +356,13 @@ mod tests {
         let text = "a\tO\nb\tB-X\n\nc\tO\nd\tO\n";
         assert_eq!(read("a.tsv", text).unwrap().len(), 2);
         assert_eq!(
-            read_as("a.tsv", text, &crate::legacy::RELEASE_BEA0253)
-                .unwrap()
-                .len(),
+            read_as(
+                "a.tsv",
+                text,
+                crate::options::without!(csv_layouts, more_table_layouts)
+            )
+            .unwrap()
+            .len(),
             3
         );
     }

@@ -213,7 +213,14 @@ mod tests {
             read_as(text, &ReaderOptions::DEFAULT),
             [(3, Ok(row.to_owned()))]
         );
-        assert_eq!(read_as(text, &crate::legacy::RELEASE_1425F176).len(), 2);
+        assert_eq!(
+            read_as(
+                text,
+                crate::options::without!(csv_group_headings, table_preambles)
+            )
+            .len(),
+            2
+        );
         // pandas leaves the name of the index empty.
         assert_eq!(
             cells(",text,label\n0,Hello,question\n")[0],
@@ -258,7 +265,14 @@ mod tests {
 
         let text = format!("Author:,A. Teacher,\n,,\nid,question,answer\n{commas}");
         assert_eq!(read_as(&text, &ReaderOptions::DEFAULT)[0].0, 4);
-        assert_eq!(read_as(&text, &crate::legacy::RELEASE_5ABD0F2F)[0].0, 3);
+        assert_eq!(
+            read_as(
+                &text,
+                crate::options::without!(all_csv_columns, table_preambles)
+            )[0]
+            .0,
+            3
+        );
     }
 
     #[test]
@@ -302,7 +316,10 @@ mod tests {
 
         let late = format!("text,label,\n{}b,c,late\n", "a,b,\n".repeat(200));
         assert_eq!(cells(&late)[201], ["b", "c", "late"]);
-        let stored = read_as("text,text,label\na,b,c\n", &crate::legacy::RELEASE_5ABD0F2F);
+        let stored = read_as(
+            "text,text,label\na,b,c\n",
+            crate::options::without!(all_csv_columns, table_preambles),
+        );
         assert_eq!(stored, [(2, Ok(r#"{"text":"a","label":"c"}"#.to_owned()))]);
     }
 
@@ -311,7 +328,7 @@ mod tests {
         let today = read_as(text, &ReaderOptions::DEFAULT);
         assert_eq!(
             today,
-            read_as(text, &crate::legacy::RELEASE_BEA0253),
+            read_as(text, crate::options::without!(csv_layouts)),
             "{text}"
         );
         today
@@ -440,9 +457,17 @@ mod tests {
         let text = format!("It is ten.\tIt's ten.\n{text}");
         assert_eq!(cells(&text)[6], ["It is six.", "It's six.", "Six."]);
         assert!(
-            read_as(&text, &crate::legacy::RELEASE_1BCA4A3C)[5]
-                .1
-                .is_err()
+            read_as(
+                &text,
+                crate::options::without!(
+                    more_table_layouts,
+                    table_preambles,
+                    csv_group_headings,
+                    verbatim
+                )
+            )[5]
+            .1
+            .is_err()
         );
     }
 

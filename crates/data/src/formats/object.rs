@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_stored_run_keeps_its_quoted_numbers() {
-        let (text, stored) = (r#"{"net": 3.50}"#, &crate::legacy::RELEASE_5ABD0F2F);
+        let (text, stored) = (r#"{"net": 3.50}"#, crate::options::without!(padded_numbers));
         assert_eq!(object_as(text, stored).unwrap()["net"], "3.50");
         assert_eq!(typed_cell(text, stored).unwrap()["net"], "3.50");
     }

@@ -370,10 +370,9 @@ mod tests {
     #[test]
     fn a_stored_run_keeps_windows_1252() {
         let czech = encoding_rs::WINDOWS_1250.encode("Příliš žlutý kůň\n").0;
-        let options = crate::legacy::RELEASE_5ABD0F2F;
         let input = decode(
             Cursor::new(czech.into_owned()),
-            options.legacy_encoding,
+            LegacyEncoding::Windows1252,
             || {},
         );
         assert_eq!(

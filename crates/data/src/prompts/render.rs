@@ -283,7 +283,7 @@ impl<'a> PromptRenderer<'a> {
         own_tags(self.model).is_some()
     }
 
-    /// Describes the model's files. Unlike [`Self::identity`], this is the same in every release.
+    /// Describes the model's files. Unlike [`Self::identity`], this doesn't depend on how Tina renders them.
     pub(crate) fn given_files(&self) -> Value {
         let special_tokens: BTreeMap<_, _> = self.model.special_tokens.iter().cloned().collect();
         json!({

@@ -1,4 +1,4 @@
-//! The JSON form in which a run stores its prompts. Every later release must read it.
+//! The JSON form in which a run stores its prompts. It must stay readable.
 
 use std::sync::Arc;
 

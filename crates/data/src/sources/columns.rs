@@ -51,7 +51,7 @@ mod tests {
     use tina_config::BadRows;
 
     use super::*;
-    use crate::{Example, RowReward, TypedRow, legacy::RELEASE_5ABD0F2F, object, read_examples};
+    use crate::{Example, RowReward, TypedRow, object, options::without, read_examples};
 
     fn for_rewards() -> RowFormat {
         RowFormat {
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn a_stored_run_keeps_its_texts() {
         let format = RowFormat {
-            options: &RELEASE_5ABD0F2F,
+            options: without!(column_types),
             ..for_rewards()
         };
         assert_eq!(column(&["12", ""], &format), json!(["12", ""]));

@@ -2,7 +2,7 @@
 
 use crate::{
     DataError, ReaderOptions, Repairs, RowFormat, SourceFile, conversion::fields::Fields,
-    formats::reading::FileReading, legacy, rows::Row,
+    formats::reading::FileReading, rows::Row,
 };
 
 /// Number of rows that are sampled for field detection.
@@ -60,8 +60,7 @@ fn read_first_rows(
 }
 
 /// Reads the first rows and their fields, and returns them with the options to read the source
-/// with. A config may name a column that only an earlier release finds, because that release took
-/// another row for the header. The source is then read as in that release, but without its repairs.
+/// with. Those are the format's own, or the first of their fallbacks that finds every named column.
 pub(super) fn sample_with_named_fields(
     files: &[SourceFile],
     format: &RowFormat,
@@ -77,9 +76,9 @@ pub(super) fn sample_with_named_fields(
         return Ok(own);
     }
 
-    for options in legacy::earlier_column_readers(format.options) {
-        if let Ok((true, earlier)) = read(options) {
-            return Ok(earlier);
+    for &options in (format.options.column_fallbacks)(format.options) {
+        if let Ok((true, sample)) = read(options) {
+            return Ok(sample);
         }
     }
     Ok(own)

@@ -141,7 +141,7 @@ impl SourceSpec {
                 task: data.task,
                 merges_rows: data.deduplicate,
                 context_fields: context_fields.cloned(),
-                form_field: data.form_field.clone(),
+                constraint_field: data.constraint_field.clone(),
                 signature_from: data.signature_from.clone(),
                 tools: ToolReader::from_config(config)?,
                 options,
@@ -150,7 +150,7 @@ impl SourceSpec {
                 needs_answer: needs_answers(config) || !options.optional_answers,
                 needs_answer_field: names_optional_answers(config, own),
                 rewards: rewards
-                    .map(|reward| RowReward::new(config, reward))
+                    .map(|reward| RowReward::new(config, reward, options))
                     .collect(),
                 template: PromptTemplate::parse(template)
                     .map_err(|error| DataError::invalid("data.prompt_template", error))?,

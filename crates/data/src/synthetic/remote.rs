@@ -114,7 +114,7 @@ pub enum RemoteFinish {
     Length,
     /// The provider's moderation refused the prompt or the reply.
     Flagged,
-    /// An earlier release cached the reply without its reason.
+    /// The cache has the reply without its reason.
     #[default]
     Unknown,
 }
@@ -149,7 +149,7 @@ impl RemoteModel {
     /// Loads the cached replies from `file`. New replies are appended to it.
     pub fn open(server: OpenAiServer, slots: usize, file: &Path) -> Result<Self, FileError> {
         let (file, mut replies) = LineFile::open::<(String, RemoteReply)>(file)?;
-        // Earlier releases cached failures as empty replies.
+        // An empty reply without a reason may stand for a failure.
         replies
             .retain(|(_, reply)| reply.finish != RemoteFinish::Unknown || !reply.text.is_empty());
         Ok(Self {

@@ -3,7 +3,7 @@
 
 use std::{fmt::Write as _, path::Path};
 
-use tina_config::{DataSection, RunConfig, documented_key};
+use tina_config::{DataSection, RunConfig};
 use tina_data::{PromptTemplate, Repairs};
 use tina_reward::{Reward, RewardKind};
 
@@ -156,7 +156,7 @@ impl Draft {
         if self.tools.is_none() {
             keys.push("tools");
         }
-        match &config.data.form_field {
+        match &config.data.constraint_field {
             Some(field) if table.has(field) => keys.push("constraint_field"),
             Some(field) => own.notes.push(format!(
                 "warning: the teacher was trained with the constraints of the column {field:?}, which this \
@@ -284,7 +284,7 @@ fn changed_values(config: &RunConfig, section: &str) -> Vec<(String, String)> {
     let prefix = format!("{section}.");
     let mut values = Vec::new();
     for key in config.keys().into_iter().filter(|key| key.changed) {
-        if let Some(name) = documented_key(&key.key).strip_prefix(&prefix) {
+        if let Some(name) = key.key.strip_prefix(&prefix) {
             values.push((name.to_owned(), key.value));
         }
     }

@@ -198,7 +198,7 @@ fn config(
     config.sampling.top_k = 0;
     config.sampling.min_p = 0.0;
     let eval = &mut config.eval;
-    eval.problems = Some(data.held_out(usize::MAX).len());
+    eval.examples = Some(data.held_out(usize::MAX).len());
     eval.suites.clear();
     eval.samples = options.samples;
     eval.temperature = options.temperature;
@@ -211,7 +211,7 @@ fn config(
     config.environment.command.clear();
     config.data.task = None;
     let verifier = Reward::from(RewardKind::Accuracy(Accuracy {
-        judge: None,
+        verifier: None,
         after: Vec::new(),
         compat: None,
     }));

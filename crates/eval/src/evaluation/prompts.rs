@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tina_config::RunConfig;
 use tina_data::{
-    Dataset, Example, ProgressCallback, Prompt, PromptRenderer,
+    Dataset, Example, ProgressCallback, Prompt, PromptRenderer, ReaderOptions,
     suites::{Suite, SuiteError},
 };
 use tina_model::TextModel;
@@ -184,7 +184,7 @@ fn read_held_out(
     let limit = options.limit.unwrap_or(usize::MAX);
     let mut prompts = match stored_run {
         Some(stored) => stored.held_out(renderer, note)?,
-        None => Dataset::read_again(config, renderer, note, None)?.held_out(limit),
+        None => Dataset::read(config, renderer, &ReaderOptions::DEFAULT, note)?.held_out(limit),
     };
     prompts.truncate(limit);
 
@@ -192,7 +192,7 @@ fn read_held_out(
     if options.keeps_examples {
         let data = match stored_run {
             Some(stored) => stored.dataset(renderer, note)?,
-            None => Dataset::read_again(config, renderer, note, None)?,
+            None => Dataset::read(config, renderer, &ReaderOptions::DEFAULT, note)?,
         };
         let references = data.train().map(|prompt| prompt.reference.clone());
         kept = Some(SuiteExamples {

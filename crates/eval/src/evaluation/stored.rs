@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use tina_base::digest::{hex, sha256};
-use tina_config::{RunConfig, Spelling, without_paths};
+use tina_config::{RunConfig, without_paths};
 use tina_coordinator::evaluation::{EvaluationRun, FixedPolicy};
 use tina_run::{
     ProgramIdentity,
     folder::{EVALUATIONS, JOURNAL_FILE},
-    journal::JournalReader,
+    journal::{JournalReader, cache_key},
 };
 use tina_scoring::{ProgramSnapshot, advantage};
 use toml::{Table, Value};
@@ -50,9 +50,7 @@ pub(super) fn fingerprint<'a>(
 
     let rewards = run.reward.iter().map(|reward| {
         let keys = reward.entries().into_iter();
-        let stored =
-            keys.map(|(key, value)| (Spelling::Stored.key("reward", key).to_owned(), value));
-        Value::Table(stored.collect())
+        Value::Table(keys.map(|(key, value)| (key.to_owned(), value)).collect())
     });
     let rewards = ("rewards", Value::Array(rewards.collect()));
     // These keys are left out by default, so that stored evaluations keep their fingerprints.
@@ -99,7 +97,8 @@ pub(super) fn folder(
         .collect();
 
     // The settings have the locations of the model and of programs, whose files may have changed since.
-    let usual = hashed_folder(options, &names, settings);
+    let settings = cache_key(settings);
+    let usual = hashed_folder(options, &names, &settings);
     let changed = changed_content(&usual, model_digest, programs);
     hashed_folder(options, &names, &format!("{settings}{changed}"))
 }

@@ -2,7 +2,7 @@
 //!
 //! No rule can know which setting or warning qualifies a figure, so the card has them all.
 
-use tina_config::{RunConfig, SettingChange, documented_key};
+use tina_config::{RunConfig, SettingChange};
 use tina_results::advice::notes::{Audience, LOOK_BACK, notes_for};
 use tina_run::{journal::JournalReader, settings_history::SettingsHistory};
 
@@ -28,9 +28,8 @@ const MAX_VALUE_CHARACTERS: usize = 200;
 pub(super) fn settings(config: &RunConfig) -> String {
     let mut lines = Vec::new();
     for set in config.public_keys().into_iter().filter(|set| set.changed) {
-        let key = documented_key(&set.key);
-        if is_of_interest(&key) {
-            lines.push(format!("{key} = {}", shortened(&set.value)));
+        if is_of_interest(&set.key) {
+            lines.push(format!("{} = {}", set.key, shortened(&set.value)));
         }
     }
     let intro = "These settings differ from Tina's defaults, or were derived from the model:";

@@ -14,18 +14,12 @@ use super::{json, python, with_line_feeds};
 pub enum TemplateDialect {
     /// Prompts equal those of `apply_chat_template`.
     Transformers,
-    /// The rules of the releases that recorded no dialect. They keep carriage returns and null
-    /// fields, treat values as minijinja does, and know neither `tool_use` templates nor all special
-    /// tokens.
-    Legacy,
+    /// Values are treated as minijinja treats them, and carriage returns and null fields are kept. Neither
+    /// `tool_use` templates nor all special tokens are read.
+    Minijinja,
 }
 
 impl TemplateDialect {
-    /// Returns the dialect of a stored run, which may have recorded none.
-    pub fn from_recorded(recorded: Option<Self>) -> Self {
-        recorded.unwrap_or(Self::Legacy)
-    }
-
     /// Whether a `tool_use` template replaces the default one if there are tools.
     pub(crate) fn has_tool_use_templates(self) -> bool {
         self == Self::Transformers
@@ -38,19 +32,19 @@ impl TemplateDialect {
 
     /// Whether a grammar makes the model write a call's arguments as JSON, whatever its template does.
     pub fn needs_json_arguments(self) -> bool {
-        self == Self::Legacy
+        self == Self::Minijinja
     }
 
     /// Whether all repairs apply to an evaluation's suite unless the config names some.
     pub fn repairs_suites(self) -> bool {
-        self == Self::Legacy
+        self == Self::Minijinja
     }
 
     /// Whether a field of a chat request may reach the template, and so change the prompt.
     pub fn passes_request_field(self, name: &str, value: &Json) -> bool {
         match (self, name) {
-            (Self::Legacy, "documents" | "enable_thinking") => false,
-            (Self::Legacy, "reasoning_effort") => value == "none",
+            (Self::Minijinja, "documents" | "enable_thinking") => false,
+            (Self::Minijinja, "reasoning_effort") => value == "none",
             _ => true,
         }
     }
@@ -62,8 +56,8 @@ impl TemplateDialect {
                 python::install(environment);
                 with_line_feeds(template)
             }
-            Self::Legacy => {
-                environment.add_filter("tojson", json::legacy_dumps);
+            Self::Minijinja => {
+                environment.add_filter("tojson", json::unescaped_dumps);
                 template.to_owned()
             }
         }

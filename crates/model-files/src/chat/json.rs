@@ -33,8 +33,8 @@ pub(super) fn dumps(
     style.dumps(value)
 }
 
-/// The filter of [`super::TemplateDialect::Legacy`], which ignores `ensure_ascii`.
-pub(super) fn legacy_dumps(value: &Value, arguments: Kwargs) -> Result<Value, Error> {
+/// The filter of [`super::TemplateDialect::Minijinja`], which ignores `ensure_ascii`.
+pub(super) fn unescaped_dumps(value: &Value, arguments: Kwargs) -> Result<Value, Error> {
     Style::new(&arguments)?.dumps(value)
 }
 

@@ -124,7 +124,7 @@ mod tests {
 
     use super::*;
     use crate::ChatTemplate;
-    use TemplateDialect::{Legacy, Transformers};
+    use TemplateDialect::{Minijinja, Transformers};
 
     #[test]
     fn files_replace_the_templates_of_the_config_and_tools_select_tool_use() {
@@ -149,7 +149,7 @@ mod tests {
             &json!({"chat_template": named}).to_string(),
         );
         assert_eq!(prompts(Transformers), ["default", "tool_use"]);
-        assert_eq!(prompts(Legacy), ["default", "default"]);
+        assert_eq!(prompts(Minijinja), ["default", "default"]);
 
         write(TEMPLATE, "file");
         assert_eq!(prompts(Transformers), ["file", "file"]);
@@ -157,7 +157,7 @@ mod tests {
         fs::create_dir(folder.path().join("additional_chat_templates")).unwrap();
         write(TOOL_USE_TEMPLATE, "other file");
         assert_eq!(prompts(Transformers), ["file", "other file"]);
-        assert_eq!(prompts(Legacy), ["file", "file"]);
+        assert_eq!(prompts(Minijinja), ["file", "file"]);
     }
 
     #[test]
@@ -186,7 +186,7 @@ mod tests {
             tokens(Transformers),
             "bos_token=B eos_token=E eot_token=t image=i mask_token=m"
         );
-        assert_eq!(tokens(Legacy), "bos_token=b");
+        assert_eq!(tokens(Minijinja), "bos_token=b");
 
         config["added_tokens_decoder"] = json!({});
         write(TOKENIZER_CONFIG, &config);

@@ -23,10 +23,9 @@ use tina_reward::Reward;
 use tina_run::{
     ProgramIdentity,
     folder::{FolderError, JOURNAL_FILE, PASS_RATES},
-    journal::JournalReader,
+    journal::{JournalReader, cache_key},
 };
 use tina_scoring::ProgramSnapshot;
-use toml::Table;
 
 use super::InitialAdapter;
 use crate::PrepareError;
@@ -55,7 +54,7 @@ pub struct Measurement {
     /// The run's own copy of the results database, which is uploaded to `run.store` with the run.
     copy: PathBuf,
     is_resumed: bool,
-    is_of_earlier_release: bool,
+    is_named_by_settings: bool,
 }
 
 impl Measurement {
@@ -75,14 +74,14 @@ impl Measurement {
     ) -> Self {
         let run = policy.run;
         let (mut config, fingerprint) = config(run, policy.adapter, &data, samples, rewards);
-        let settings = short_hash(&format!("{fingerprint}{}", data.digest()));
+        let settings = short_hash(&format!("{}{}", cache_key(&fingerprint), data.digest()));
         config.run.dir = format!("{}/{PASS_RATES}", run.run.dir);
         config.run.name.clone_from(&settings);
 
-        // Earlier releases named the results after the settings alone, and their runs have no copy.
+        // A run without a copy finds its results under a name that has no digests of contents.
         let is_resumed = policy.earlier_run.is_some();
-        let is_of_earlier_release = is_resumed && config.run_dir().exists();
-        if !is_of_earlier_release {
+        let is_named_by_settings = is_resumed && config.run_dir().exists();
+        if !is_named_by_settings {
             let content = content_digests(&config, policy.text, &data);
             config.run.name = short_hash(&format!("{settings}{content}"));
         }
@@ -101,7 +100,7 @@ impl Measurement {
         Self {
             copy,
             is_resumed,
-            is_of_earlier_release,
+            is_named_by_settings,
             config,
             fingerprint,
             adapter: policy.adapter.cloned(),
@@ -119,7 +118,7 @@ impl Measurement {
 
     /// Whether these are the results of the run that is resumed or forked.
     pub(crate) fn is_inherited(&self) -> bool {
-        self.has_own_copy() || self.is_of_earlier_release
+        self.has_own_copy() || self.is_named_by_settings
     }
 
     /// Whether the code that decides which completions are correct has changed since they were scored.
@@ -255,7 +254,6 @@ fn content_digests(config: &RunConfig, text: &TextModel, data: &Dataset) -> Stri
 
 fn programs_key(config: &RunConfig) -> String {
     if !config.has_programs() {
-        // Earlier releases' results without programs stay valid.
         return ProgramIdentity::default().to_json();
     }
     let identity = ProgramSnapshot::take(config).identity;
@@ -282,7 +280,7 @@ fn config(
     }
     let max_tokens = config.max_tokens();
     let eval = &mut config.eval;
-    eval.problems = Some(data.held_out_len());
+    eval.examples = Some(data.held_out_len());
     eval.samples = samples;
     eval.temperature = config.sampling.temperature;
     eval.top_p = Some(config.sampling.top_p);
@@ -290,9 +288,9 @@ fn config(
     (eval.before, eval.after, eval.every) = (true, true, 0);
     config.reward = rewards;
 
-    let mut table: Table = config.to_toml().parse().unwrap_or_default();
+    let mut table = config.to_table();
     table.retain(|section, _| ["model", "sampling", "reward", "eval"].contains(&section));
-    // Devices and suites aren't part of the name, and earlier releases' runs must still find their results.
+    // Devices and suites don't affect the results, so they aren't part of the name.
     retain_keys(&mut table, |key| {
         key != "model.backend" && !key.starts_with("eval.suite")
     });

@@ -122,7 +122,6 @@ fn link_adapter(from: &Path, to: &Path, run_id: &str) -> io::Result<()> {
     // Users edit this file, which must then not change in the other run.
     fs::copy(from.join(ADAPTER_CONFIG), to.join(ADAPTER_CONFIG))?;
 
-    // Adapters of earlier releases have no provenance file.
     let provenance = from.join(PROVENANCE_FILE);
     if provenance.exists() {
         let json = with_run_id(&fs::read(provenance)?, run_id)?;

@@ -50,7 +50,7 @@ impl JournalError {
         ))
     }
 
-    /// Creates the error for a journal whose schema version this release doesn't support.
+    /// Creates the error for a journal whose schema version is unsupported.
     pub(super) fn unsupported_schema(path: &Path, found: &str) -> Self {
         Self::Other(format!(
             "journal {} has schema {found}, which this program can't read (it writes schema {SCHEMA_VERSION}): use the \

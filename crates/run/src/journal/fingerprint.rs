@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use toml::{Table, Value};
 
 use tina_config::{
-    ChangeRule, Choices, FILE_KEYS, RunConfig, SettingChange, change_rule, documented_key,
-    live_keys, migrate_stored, retain_keys, stored_key, value_at,
+    ChangeRule, Choices, FILE_KEYS, RunConfig, SettingChange, change_rule, live_keys, retain_keys,
+    value_at,
 };
 
 /// This entry lists the keys that were unset. A key that has no value and isn't listed is unknown to
-/// the fingerprint, because an earlier release wrote that.
+/// the fingerprint.
 pub(crate) const UNSET: &str = "unset";
 
 /// Returns the config's fingerprint as TOML.
@@ -21,13 +21,13 @@ pub fn from_config(config: &RunConfig) -> String {
         if *section == "reward" {
             // The last index is that of a reward which may be added.
             let indices = 0..=config.reward.len();
-            unset.extend(indices.map(|index| format!("reward.{index}.{}", key.stored_name)));
+            unset.extend(indices.map(|index| format!("reward.{index}.{}", key.name)));
         } else {
-            unset.insert(stored_key(&format!("{section}.{}", key.name)));
+            unset.insert(format!("{section}.{}", key.name));
         }
     }
 
-    let mut table: Table = config.to_toml().parse().unwrap_or_default();
+    let mut table = config.to_table();
     unset.retain(|key| !is_free(key) && value_at(&table, key).is_none());
     table.insert(UNSET.to_owned(), Vec::from_iter(unset).into());
     without_free_keys(&table.to_string())
@@ -44,7 +44,7 @@ pub fn from_resumed(
 ) -> String {
     let mut stored: Table = stored.parse().unwrap_or_default();
     let mut derived = take_unset(&mut stored);
-    derived.retain(|key| !choices.contains(&documented_key(key)));
+    derived.retain(|key| !choices.contains(key));
 
     let mut table: Table = from_config(config).parse().unwrap_or_default();
     retain_keys(&mut table, |path| !derived.iter().any(|key| key == path));
@@ -55,8 +55,8 @@ pub fn from_resumed(
         previous.sft.steps == config.sft.steps || (previous.is_sft_only() && config.is_sft_only());
     if !has_own_reward
         && keeps_stages
-        && let Some(steps) = value_at(&stored, "warmup.steps")
-        && let Some(Value::Table(sft)) = table.get_mut("warmup")
+        && let Some(steps) = value_at(&stored, "sft.steps")
+        && let Some(Value::Table(sft)) = table.get_mut("sft")
     {
         sft.insert("steps".to_owned(), steps.clone());
     }
@@ -64,15 +64,14 @@ pub fn from_resumed(
 }
 
 /// Returns `stored` with the values that the fingerprint `updated` has for the live keys. The other keys
-/// stay as they are, because an earlier release may not have known all of them.
+/// stay as they are, because `stored` may not know all of them.
 pub(super) fn with_live_keys(stored: &str, updated: &str) -> String {
     let (Ok(mut table), Ok(updated)) = (stored.parse::<Table>(), updated.parse::<Table>()) else {
         return stored.to_owned();
     };
     let mut unset = take_unset(&mut table);
 
-    for key in live_keys().iter().filter(|key| !is_free(key)) {
-        let key = stored_key(key);
+    for key in live_keys().into_iter().filter(|key| !is_free(key)) {
         let Some((section, name)) = key.split_once('.') else {
             continue;
         };
@@ -92,12 +91,6 @@ pub(super) fn with_live_keys(stored: &str, updated: &str) -> String {
     table.to_string()
 }
 
-/// Normalizes the stored config of a run for comparison. Earlier releases stored keys that have
-/// since been removed or are now allowed to change on resume.
-pub(super) fn from_stored(text: &str) -> String {
-    without_free_keys(&migrate_stored(text))
-}
-
 /// Whether a resumed run may change this key, or all keys of this section.
 fn is_free(path: &str) -> bool {
     let mut keys = RunConfig::schema()
@@ -113,8 +106,7 @@ fn is_free(path: &str) -> bool {
 /// Whether a resumed run is refused if it changes `key`, other than by moving a file.
 pub fn is_in_fingerprint(fingerprint: &str, key: &str) -> bool {
     let mut table: Table = fingerprint.parse().unwrap_or_default();
-    let key = stored_key(key);
-    take_unset(&mut table).contains(&key) || value_at(&table, &key).is_some()
+    take_unset(&mut table).iter().any(|unset| unset == key) || value_at(&table, key).is_some()
 }
 
 fn take_unset(fingerprint: &mut Table) -> Vec<String> {
@@ -123,12 +115,12 @@ fn take_unset(fingerprint: &mut Table) -> Vec<String> {
         .unwrap_or_default()
 }
 
-fn without_free_keys(config: &str) -> String {
+pub(super) fn without_free_keys(config: &str) -> String {
     let mut table: Table = config.parse().unwrap_or_default();
     retain_keys(&mut table, |path| !is_free(path));
     // A run without any reward has only SFT steps, so their number may grow along with run.steps.
     let has_reward = table.contains_key("reward") || table.contains_key("environment");
-    if !has_reward && let Some(Value::Table(sft)) = table.get_mut("warmup") {
+    if !has_reward && let Some(Value::Table(sft)) = table.get_mut("sft") {
         sft.remove("steps");
     }
     // On tokenized rows such a run samples nothing, so the limit only has to fit the longest target.
@@ -143,7 +135,7 @@ fn without_free_keys(config: &str) -> String {
     table.to_string()
 }
 
-/// Returns every key that differs between two fingerprints. Keys that are unknown to the older one
+/// Returns every key that differs between two fingerprints. Keys that are unknown to `was`
 /// are ignored.
 pub(super) fn differences(was: &str, is: &str) -> Vec<SettingChange> {
     if was == is {
@@ -168,7 +160,7 @@ pub(super) fn differences(was: &str, is: &str) -> Vec<SettingChange> {
 
 fn added(key: &str, value: &Value) -> SettingChange {
     SettingChange {
-        key: documented_key(key),
+        key: key.to_owned(),
         was: "unset".to_owned(),
         is: value.to_string(),
     }
@@ -212,7 +204,7 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<SettingCha
                 || path == "algorithm.advantage_path")
                 && is_same_file_name(was, is) => {}
         (was, is) if Some(was) != is => out.push(SettingChange {
-            key: documented_key(path),
+            key: path.to_owned(),
             was: was.to_string(),
             is: is.map_or("unset".into(), Value::to_string),
         }),

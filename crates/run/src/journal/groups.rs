@@ -82,7 +82,7 @@ impl JournalReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal::migrations::SCHEMA;
+    use crate::journal::SCHEMA;
 
     #[test]
     fn the_results_of_groups_are_read_without_their_completions() {

@@ -13,7 +13,7 @@
 //!   database for writing, and `write` has the SQL for each write. `resume` reads a run's state.
 //! - `error` has the errors, `fingerprint` ties a journal to its config, and `checksums` protects
 //!   rows.
-//! - `migrations` supports the journals of earlier releases, and `fork` copies one up to a step.
+//! - `fork` copies a journal up to a step.
 //! - `updates` records what each step was trained on.
 //! - `rewards_json` encodes rewards, and `spans` encodes policy versions.
 
@@ -23,7 +23,6 @@ mod error;
 mod fingerprint;
 mod fork;
 mod groups;
-mod migrations;
 mod reader;
 mod resume;
 mod rewards_json;
@@ -64,12 +63,15 @@ pub use self::{
     updates::{TrainedGroup, UpdateRecord},
 };
 pub(crate) use self::{fingerprint::UNSET, fork::turn_into_fork};
+pub use crate::upgrade::{batch::UnrecordedBatch, names::cache_key};
 
 const COMMIT_LIMIT: usize = 4096;
 
-/// The schema version stored in every journal. `migrations` upgrades the schemas of all earlier
-/// releases to it.
+/// The schema version stored in every journal.
 pub const SCHEMA_VERSION: u32 = 7;
+
+/// Creates the tables that a journal lacks.
+pub(crate) const SCHEMA: &str = include_str!("schema.sql");
 
 #[derive(Clone, Debug)]
 pub struct PromptRow {
@@ -243,7 +245,7 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the database is inaccessible or corrupted, or if it belongs to a different config
-    /// or dataset or to an unsupported release.
+    /// or dataset, or has an unsupported schema.
     pub fn open(
         path: &Path,
         fingerprint: &str,
@@ -370,4 +372,5 @@ mod tests;
 #[cfg(test)]
 mod tests_damage;
 #[cfg(test)]
-mod tests_releases;
+#[path = "../upgrade/journal_tests.rs"]
+mod upgrade_tests;

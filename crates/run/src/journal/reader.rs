@@ -23,7 +23,7 @@ use tina_results::{Completion, RewardValue, measure, outcome::Outcome};
 
 use super::{
     Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, groups::group_ids,
-    migrations, rewards_json, spans,
+    rewards_json, spans,
 };
 use crate::fork::ForkPoint;
 use crate::upgrade;
@@ -88,8 +88,8 @@ impl JournalReader {
         }
     }
 
-    /// Returns the journal if it is initialized. A journal from an earlier release is readable as
-    /// is, but needs `JournalWriter::upgrade` before it can be written.
+    /// Returns the journal if it is initialized. It is readable as it is,
+    /// but needs `JournalWriter::upgrade` before it can be written.
     pub(super) fn if_initialized(mut self) -> Result<Option<Self>> {
         let tables: i64 = self.value("SELECT count(*) FROM sqlite_schema WHERE type = 'table'")?;
         if tables == 0 {
@@ -100,7 +100,7 @@ impl JournalReader {
             found => found.ok().flatten(),
         };
         if let Some(schema) = found.as_deref().and_then(|found| found.parse().ok())
-            && self.wrap(migrations::make_readable(&self.db, schema))?
+            && self.wrap(upgrade::schema::make_readable(&self.db, schema))?
         {
             self.schema = schema;
             return Ok(Some(self));
@@ -130,8 +130,17 @@ impl JournalReader {
     /// Returns the settings that determine the run's results, as they were when the run started.
     /// See [`fingerprint()`].
     pub fn config(&self) -> Result<String> {
-        let stored = self.meta("config")?.unwrap_or_default();
-        Ok(fingerprint::from_stored(&stored))
+        let stored = self.stored_fingerprint()?;
+        let upgraded = upgrade::config::text(&stored, self.folder());
+        Ok(fingerprint::without_free_keys(&upgraded.unwrap_or(stored)))
+    }
+
+    pub(super) fn stored_fingerprint(&self) -> Result<String> {
+        Ok(self.meta("config")?.unwrap_or_default())
+    }
+
+    pub(super) fn folder(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
     }
 
     /// Returns the dtype of the base weights that the run started with.
@@ -161,8 +170,7 @@ impl JournalReader {
         self.meta("model_digest")
     }
 
-    /// Returns what [`JournalWrite::Origin`](super::JournalWrite) stored, which runs of earlier
-    /// releases lack.
+    /// Returns what [`JournalWrite::Origin`](super::JournalWrite) stored, if anything.
     pub fn origin(&self) -> Result<Option<String>> {
         self.meta("origin")
     }
@@ -172,8 +180,7 @@ impl JournalReader {
         self.meta("held_out")
     }
 
-    /// Returns what [`JournalWrite::ProgramDigests`](super::JournalWrite) stored. It is empty for
-    /// runs of earlier releases.
+    /// Returns what [`JournalWrite::ProgramDigests`](super::JournalWrite) stored. It may be empty.
     pub fn program_digests(&self) -> Result<String> {
         Ok(self.meta("program_digests")?.unwrap_or_default())
     }
@@ -264,7 +271,7 @@ impl JournalReader {
         upgrade::records::steps(self, records)
     }
 
-    /// Returns the timeline of each of these steps. Steps that earlier releases recorded have none.
+    /// Returns the timeline of each of these steps that has one.
     pub fn timelines(&self, steps: RangeInclusive<u64>) -> Result<Vec<(u64, v1::Timeline)>> {
         let select = "SELECT record FROM steps WHERE step BETWEEN ?1 AND ?2 AND record IS NOT NULL
                       ORDER BY step";

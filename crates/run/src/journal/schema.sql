@@ -68,7 +68,7 @@ CREATE TABLE IF NOT EXISTS steps (
     sum INTEGER NOT NULL
 ) STRICT;
 
--- What a step was trained on. `record` is an UpdateRecord (updates.rs). Steps from before schema 7 have none.
+-- What a step was trained on. `record` is an UpdateRecord (updates.rs).
 CREATE TABLE IF NOT EXISTS updates (
     step INTEGER PRIMARY KEY,
     record BLOB NOT NULL,

@@ -6,9 +6,10 @@ use std::{ops::Deref, path::Path, time::Duration};
 use rusqlite::{Connection, OpenFlags, Transaction, backup::Backup};
 
 use super::{
-    JournalError, JournalReader, JournalWrite, SCHEMA_VERSION, migrations,
+    JournalError, JournalReader, JournalWrite, SCHEMA, SCHEMA_VERSION,
     write::{apply, delete_rounds, set_meta},
 };
+use crate::upgrade;
 
 /// On a network file system a commit waits for all readers. A fork reads for as long as it takes to copy
 /// the journal, which must delay its parent, but not end it. The GPUs are paid meanwhile, so a reader that
@@ -83,7 +84,7 @@ impl JournalWriter {
     pub(super) fn create(path: &Path, run_id: &str, config: &str, problems: &str) -> Result<Self> {
         let mut store = Self::connect(path, is_shared(path))?;
         store.transaction(|write| {
-            write.execute_batch(migrations::SCHEMA)?;
+            write.execute_batch(SCHEMA)?;
             set_meta(write, "schema", &SCHEMA_VERSION.to_string())?;
             set_meta(write, "run_id", run_id)?;
             set_meta(write, "config", config)?;
@@ -125,14 +126,19 @@ impl JournalWriter {
         self.wrap(done)
     }
 
-    /// Upgrades a journal from an earlier release in a single transaction.
+    /// Stores what readers get from [`crate::upgrade`], in a single transaction.
     pub(super) fn upgrade(&mut self) -> Result<()> {
         let from = self.schema;
-        if from == SCHEMA_VERSION {
+        let fingerprint = upgrade::config::text(&self.stored_fingerprint()?, self.folder());
+        if from == SCHEMA_VERSION && fingerprint.is_none() {
             return Ok(());
         }
+
         self.transaction(|write| {
-            migrations::upgrade(write, from)?;
+            upgrade::schema::upgrade(write, from)?;
+            if let Some(fingerprint) = &fingerprint {
+                set_meta(write, "config", fingerprint)?;
+            }
             set_meta(write, "schema", &SCHEMA_VERSION.to_string())
         })?;
         self.0.schema = SCHEMA_VERSION;

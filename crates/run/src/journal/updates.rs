@@ -1,5 +1,5 @@
 //! Records what each step was trained on, so that replaying it depends on neither the dataset nor the
-//! rewards, and on no rule that a later release could change.
+//! rewards, and on no rule that could change.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -61,12 +61,12 @@ impl UpdateRecord {
 pub struct TrainedGroup {
     pub id: GroupId,
     pub completions: Vec<Arc<Completion>>,
-    /// SFT steps and the steps of earlier releases have none. A teacher's per-token term isn't included.
+    /// SFT steps and steps without an [`UpdateRecord`] have none. A teacher's per-token term isn't included.
     pub advantages: Option<Vec<f64>>,
 }
 
 impl JournalReader {
-    /// Returns `None` if the step isn't done, or if an earlier release trained it.
+    /// Returns `None` if the step isn't done, or has an [`UnrecordedBatch`](super::UnrecordedBatch).
     pub fn update(&self, step: u64) -> Result<Option<UpdateRecord>, JournalError> {
         let select = "SELECT * FROM updates WHERE step = ?1";
         let mut rows = self.rows(select, [step as i64], |row| {
@@ -82,7 +82,7 @@ impl JournalReader {
     }
 
     /// Returns the sampled groups of a step's batch in order, without those that dynamic sampling
-    /// replaced. `config` is that of the step, and is only needed if an earlier release trained it.
+    /// replaced. `config` is that of the step, and is only needed if that has no record.
     pub fn trained_groups(
         &self,
         step: u64,

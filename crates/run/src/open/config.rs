@@ -6,11 +6,11 @@ use std::{
 };
 
 use tina_base::RoundId;
-use tina_config::{ConfigError, ConfigReader, RunConfig, migrate_stored};
+use tina_config::{ConfigError, ConfigPath, ConfigReader, RunConfig};
 
 use crate::{
     folder::{CONFIG_FILE, JOURNAL_FILE},
-    working_folder,
+    upgrade, working_folder,
 };
 
 /// Parses a config, as [`RunConfig::parse`] does. `name` identifies the config in error messages,
@@ -22,6 +22,20 @@ pub fn parse_config(
     sets: &[String],
 ) -> Result<RunConfig, ConfigError> {
     RunConfig::parse(text, name, folder, sets, check_config)
+}
+
+/// Parses the `config.toml` of the run in `run_dir`, as [`RunConfig::from_toml`] does.
+pub fn parse_stored_config(text: &str, run_dir: &Path) -> Result<RunConfig, ConfigError> {
+    let upgraded = upgrade::config::text(text, run_dir);
+    RunConfig::from_toml(upgraded.as_deref().unwrap_or(text))
+}
+
+/// Names a config that may be, or extend, one that a run has stored.
+pub fn config_path(path: &Path) -> ConfigPath<'_> {
+    ConfigPath {
+        path,
+        rewrite: upgrade::config::file,
+    }
 }
 
 /// Adds the checks that depend on datasets and filters to those of `tina_config`.
@@ -41,12 +55,11 @@ pub fn check_config(config: &RunConfig, reader: &mut ConfigReader) {
 /// [`crate::open::Run::open`], this doesn't read the journal, which a run on another machine may be writing.
 pub fn load_stored_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
     let path = run_dir.join(CONFIG_FILE);
-    let text = fs::read_to_string(&path).map_err(|source| ConfigError::Unreadable {
-        path: path.clone(),
-        source,
-    })?;
-    let name = path.display().to_string();
-    let config = parse_config(&migrate_stored(&text), &name, run_dir, sets)?;
+    let stored = ConfigPath {
+        path: &path,
+        rewrite: |path, text| upgrade::config::text(text, &path.with_file_name(".")),
+    };
+    let config = RunConfig::load(stored, sets, check_config)?;
     Ok(with_own_programs(
         run_dir,
         located_in(run_dir, config, &[]),
@@ -86,7 +99,7 @@ fn located_in(run_dir: &Path, mut config: RunConfig, sets: &[String]) -> RunConf
 fn with_own_programs(run_dir: &Path, mut config: RunConfig, sets: &[String]) -> RunConfig {
     if config.has_programs()
         && let Ok(text) = fs::read_to_string(run_dir.join(CONFIG_FILE))
-        && let Ok(stored) = RunConfig::from_toml(&migrate_stored(&text))
+        && let Ok(stored) = parse_stored_config(&text, run_dir)
         && let Some(folder) = working_folder::find(run_dir, &stored)
     {
         config.run_programs_in(folder, &stored, sets);

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use tina_data::{
-    Dataset, EarlierExamples, ProgressCallback, Prompt, PromptRenderer, prompts_from_json,
-};
+use tina_data::{Dataset, ProgressCallback, Prompt, PromptRenderer, prompts_from_json};
 
 use crate::{
+    examples::{self, EarlierExamples},
     folder::EXAMPLES_FILE,
     journal::{JournalError, JournalReader, PromptRow},
     open::{Run, RunError, origin::damaged},
@@ -26,7 +25,7 @@ impl Run {
             file: Some(&file),
             digest: digest.as_deref(),
         };
-        Ok(Dataset::for_run(&self.config, renderer, note, earlier)?)
+        Ok(examples::load(&self.config, renderer, note, earlier)?)
     }
 
     /// Returns the examples that the run held out. If the user's settings select others, they come
@@ -43,7 +42,7 @@ impl Run {
         if self.has_own_split && self.has_other_held_out(&data)? {
             return Err(self.error(
                 "the dataset or its prompts have changed, so its held-out examples are no longer the run's. \
-                 This run is from a release that didn't store them: restore the dataset, or evaluate on a \
+                 This run has no copy of them: restore the dataset, or evaluate on a \
                  file with --suite",
             ));
         }

@@ -30,7 +30,10 @@ pub use self::{
     adapter_template::template_warning,
     adapters::{BASE, MissingAdapter, RunAdapter, find_adapter, named_folder},
     base_model::{BaseModel, ModelChoice},
-    config::{check_config, follow_moved_run, load_stored_config, owning_run, parse_config},
+    config::{
+        check_config, config_path, follow_moved_run, load_stored_config, owning_run, parse_config,
+        parse_stored_config,
+    },
     hub_commits::HubCommits,
     origin::{
         ChangedInput, Origin, RunRecord, chat_template, local_model_config, local_model_digest,
@@ -88,7 +91,6 @@ pub struct Run {
     has_own_template: bool,
     journal: Option<JournalReader>,
     identity: RunIdentity,
-    /// Runs of earlier releases have none.
     origin: Option<Origin>,
 }
 

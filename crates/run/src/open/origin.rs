@@ -16,28 +16,25 @@ use crate::{
     open::{HubCommits, RunError, hub_commits::is_pinned, template_warning},
     provenance::{Provenance, ProvenanceError},
     teacher_adapter::TeacherAdapter,
-    upgrade::stop_tokens,
+    upgrade::{self, stop_tokens},
 };
 
 /// The journal stores this as JSON with these field names.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Origin {
     pub hub_commits: HubCommits,
     /// The text of the config's or the model's chat template, without Tina's adaptations.
     pub chat_template: Option<String>,
-    /// Earlier releases recorded none.
-    pub(crate) template_dialect: Option<TemplateDialect>,
+    pub(crate) template_dialect: TemplateDialect,
     /// The base model's `config.json`, with which an error can name an edited field.
-    #[serde(default)]
     pub model_config: Map<String, Value>,
     pub tokenizer_digest: String,
     pub(crate) special_tokens: Vec<(String, String)>,
     pub(crate) stop_token_ids: Vec<u32>,
     /// The digests of the teacher's model and adapter, as far as this machine has their files.
     pub teacher_digests: [Option<String>; 2],
-    /// Whether every prompt gets `teacher.system_prompt`, with its row's fields. A run that began in an
-    /// earlier release gives the text as it is, and only to prompts without a system message of their own.
-    #[serde(default)]
+    /// Whether every prompt gets `teacher.system_prompt`, with its row's fields. Otherwise the text is
+    /// given as it is, and only to prompts without a system message of their own.
     pub fills_teacher_prompt: bool,
     /// The digest of the rows' other fields that rewards read, such as tests.
     pub rows_digest: String,
@@ -46,9 +43,9 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Returns `None` for a run that only earlier releases have trained.
+    /// Returns `None` if the run has recorded none.
     pub fn read(journal: &JournalReader) -> Result<Option<Self>, RunError> {
-        let origin = journal.origin()?.map(|json| serde_json::from_str(&json));
+        let origin = journal.origin()?.map(|json| upgrade::origin::parse(&json));
         origin.transpose().map_err(damaged)
     }
 
@@ -63,8 +60,9 @@ impl Origin {
 
     /// Returns the dialect of a stored run's prompts, given the result of [`Self::read`].
     pub fn template_dialect(origin: Option<&Self>) -> TemplateDialect {
-        let recorded = origin.and_then(|origin| origin.template_dialect);
-        TemplateDialect::from_recorded(recorded)
+        origin.map_or(upgrade::origin::UNRECORDED_DIALECT, |origin| {
+            origin.template_dialect
+        })
     }
 }
 
@@ -177,7 +175,7 @@ impl RunRecord {
         let origin = Origin {
             hub_commits,
             chat_template: chat_template(config, own_template, text)?,
-            template_dialect: Some(text.dialect),
+            template_dialect: text.dialect,
             model_config: local_model_config(&config.model.source),
             tokenizer_digest: text.tokenizer.digest(),
             special_tokens: text.special_tokens.clone(),

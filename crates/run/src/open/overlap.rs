@@ -17,8 +17,8 @@ pub const HELD_OUT: &str = "held-out examples";
 pub struct EvaluatedPrompts {
     /// What a caveat calls them.
     name: String,
-    /// The hash of each prompt's question, and that of its whole text, which is all that adapters of
-    /// earlier releases can be compared by.
+    /// The hash of each prompt's question, and that of its whole text, which is all that a
+    /// reconstructed provenance has.
     hashes: BTreeSet<[PromptHash; 2]>,
 }
 

@@ -190,8 +190,9 @@ pub(crate) fn former_best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
 }
 
 impl JournalReader {
-    /// Whether an evaluation that is still compared predates [`Measure`].
-    pub fn has_early_evaluations(&self) -> Result<bool, JournalError> {
+    /// Whether an evaluation that is still compared shows a penalty without negating it. Those that predate
+    /// [`Measure`] do.
+    pub fn has_unnegated_penalties(&self) -> Result<bool, JournalError> {
         let stored = self.stored_evals()?;
         Ok(comparable(&stored).iter().any(is_early_evaluation))
     }

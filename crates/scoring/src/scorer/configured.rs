@@ -42,8 +42,8 @@ impl ConfiguredReward {
         let reward = &config.reward[index];
         let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
         let external = match &reward.kind {
-            _ if let Some(code) = CodeScorer::for_reward(reward) => {
-                Some(ExternalScorer::Code(Arc::new(code)))
+            RewardKind::Code(_) => {
+                CodeScorer::for_reward(reward).map(|code| ExternalScorer::Code(Arc::new(code)))
             }
             RewardKind::LlmJudge(judge) => {
                 let client = JudgeClient::new(&reward.name, judge);

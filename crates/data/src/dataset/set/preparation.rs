@@ -13,7 +13,7 @@ use tina_base::digest::{Sha256, hex};
 use tina_config::RunConfig;
 
 use crate::{
-    DataError, Filter, PromptRenderer, RowReward, Source,
+    DataError, Filter, PromptRenderer, ReaderOptions, RowReward, Source,
     prompts::cache::hash_all,
     sources::spec::{SourceSpec, Sources},
 };
@@ -37,19 +37,16 @@ const LATER_KEYS: [&str; 10] = [
 
 /// Runs store this as JSON. A change of its names or values makes them prepare their examples again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Preparation {
+pub struct Preparation {
     /// The values by their config keys.
-    settings: BTreeMap<String, Value>,
+    pub settings: BTreeMap<String, Value>,
     sources: Vec<Value>,
     model: Value,
 }
 
 impl Preparation {
-    pub(super) fn new(
-        config: &RunConfig,
-        sources: &Sources,
-        renderer: &PromptRenderer<'_>,
-    ) -> Result<Self, DataError> {
+    pub fn new(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Self, DataError> {
+        let sources = Sources::from_config(config, &ReaderOptions::DEFAULT)?;
         Ok(Self {
             settings: settings(config)?,
             sources: sources.all().map(describe).collect::<Result<_, _>>()?,
@@ -58,8 +55,8 @@ impl Preparation {
     }
 
     /// Whether this preparation, which is that of `config`, has the same inputs as a stored one.
-    pub(super) fn repeats(&self, stored: &Self, config: &RunConfig) -> bool {
-        // A key that the storing release didn't have makes no difference while it has its default.
+    pub fn repeats(&self, stored: &Self, config: &RunConfig) -> bool {
+        // A key that `stored` lacks makes no difference while it has its default.
         let mut settings = self.settings.clone();
         for key in config.keys() {
             if !key.changed && !stored.settings.contains_key(&key.key) {
@@ -78,7 +75,7 @@ impl Preparation {
     }
 
     /// Whether each source is one that a stored preparation has too.
-    pub(super) fn has_files_of(&self, stored: &Self) -> bool {
+    pub fn has_files_of(&self, stored: &Self) -> bool {
         let is_stored = |source: &Value| {
             let mut others = stored.sources.iter();
             others.any(|other| other["content"] == source["content"])

@@ -99,7 +99,7 @@ impl LoadedSuite {
             ));
         }
         let is_constrained = !config.grammar().is_empty()
-            || config.data.form_field.is_some()
+            || config.data.constraint_field.is_some()
             || config.sampling.tool_schemas;
         if is_constrained && !config.has_environment() {
             caveats.push(format!("{name} is sampled without constrained decoding."));

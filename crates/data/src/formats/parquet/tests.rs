@@ -219,8 +219,7 @@ fn labels_are_answered_by_their_names() {
         references.collect::<Vec<_>>()
     };
     assert_eq!(references("{question}"), ["World", "Science"]);
-    // Configs from older releases list the class numbers in the template and expect numeric
-    // answers.
+    // A template that lists the class numbers expects numeric answers.
     assert_eq!(
         references("{question} Answer with one of: 0, 1, 2, 3."),
         ["0", "3"]
@@ -261,7 +260,11 @@ fn times_and_small_floats_are_written_as_people_would() {
     ] {
         assert_eq!(read(name, field, &ReaderOptions::DEFAULT), written);
     }
-    let earlier = read("n", Field::Float(0.1), &crate::legacy::RELEASE_BEA0253);
+    let earlier = read(
+        "n",
+        Field::Float(0.1),
+        crate::options::without!(short_parquet_values, verbatim),
+    );
     assert_eq!(earlier, "0.10000000149011612");
 }
 

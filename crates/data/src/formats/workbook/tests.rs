@@ -228,7 +228,7 @@ fn a_label_that_is_merged_over_rows_is_in_each_of_them() {
         ["up", "up", "", "down", "down"]
     );
     assert_eq!(
-        labels(&crate::legacy::RELEASE_1425F176),
+        labels(crate::options::without!(merged_cells)),
         ["up", "", "", "down", ""]
     );
 }

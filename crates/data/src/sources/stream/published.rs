@@ -97,34 +97,32 @@ fn question_and_answer_are_found_in_each_form() {
 }
 
 #[test]
-fn a_config_may_name_what_earlier_releases_called_the_columns() {
+fn the_columns_of_a_table_without_a_header_are_numbered() {
     let table = rows(&|n| format!("{},Soup {n}\n", ["good", "bad"][n % 2]));
-    let today = read(
+    let read = read(
         "p.csv",
         &table,
         ["column_2", "column_1"],
         &ReaderOptions::DEFAULT,
     );
-    let named = read("p.csv", &table, ["Soup 0", "good"], &ReaderOptions::DEFAULT);
-    let earlier = read(
-        "p.csv",
-        &table,
-        ["Soup 0", "good"],
-        &crate::legacy::RELEASE_BEA0253,
-    );
-    assert_eq!((today.examples.len(), named.examples.len()), (20, 19));
-    assert_eq!(named.examples, earlier.examples);
+    assert_eq!(read.examples.len(), 20);
 }
 
 #[test]
-fn only_newer_readers_add_context_to_prompts_and_filter_rejected_rows() {
+fn more_default_fields_add_context_to_prompts_and_filter_rejected_rows() {
     let science = r#"{"question": "What?", "support": "Soup is hot.", "correct_answer": "hot"}"#;
     let prompt = |options| {
         let read = read("p.jsonl", science, ["question", "answer"], options);
         read.examples[0].prompt.clone()
     };
     assert_eq!(prompt(&ReaderOptions::DEFAULT), "Soup is hot.\n\nWhat?");
-    assert_eq!(prompt(&crate::legacy::RELEASE_BEA0253), "What?");
+    assert_eq!(
+        prompt(crate::options::without!(
+            more_default_fields,
+            structured_answers
+        )),
+        "What?"
+    );
     let marked = rows(&|n| {
         let decision = if n % 5 == 0 { "reject" } else { "accept" };
         format!(
@@ -137,11 +135,17 @@ fn only_newer_readers_add_context_to_prompts_and_filter_rejected_rows() {
         (read.examples.len(), read.report.filtered)
     };
     assert_eq!(count(&ReaderOptions::DEFAULT), (16, 4));
-    assert_eq!(count(&crate::legacy::RELEASE_BEA0253), (20, 0));
+    assert_eq!(
+        count(crate::options::without!(
+            more_default_fields,
+            structured_answers
+        )),
+        (20, 0)
+    );
 }
 
 #[test]
-fn runs_of_earlier_releases_read_conversations_as_they_did() {
+fn other_names_of_roles_and_answers_are_known() {
     let turns = r#"{"question": [{"role": "developer", "content": "Be brief."}, {"role": "User", "content": "Hi"},
         {"role": "ai", "content": "Hello"}, {"role": "user", "content": "Soup?"}], "answer": "good"}"#;
     let roles = |options| {
@@ -154,15 +158,17 @@ fn runs_of_earlier_releases_read_conversations_as_they_did() {
         roles(&ReaderOptions::DEFAULT),
         ["system", "user", "assistant"]
     );
-    assert_eq!(
-        roles(&crate::legacy::RELEASE_BEA0253),
-        ["developer", "User", "ai"]
-    );
     let preference = r#"{"prompt": "Soup?", "chosen": "good", "rejected": "bad"}"#;
     let row = serde_json::from_str(preference).expect("a row");
     let answer = |options| Fields::from_rows_as(std::slice::from_ref(&row), options).answer;
     assert_eq!(answer(&ReaderOptions::DEFAULT).as_deref(), Some("chosen"));
-    assert_eq!(answer(&crate::legacy::RELEASE_BEA0253), None);
+    assert_eq!(
+        answer(crate::options::without!(
+            more_default_fields,
+            structured_answers
+        )),
+        None
+    );
 }
 
 #[test]

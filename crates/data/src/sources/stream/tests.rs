@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Filter, PromptTemplate, ReaderOptions};
+use crate::{Filter, PromptTemplate};
 
 fn read_text(text: &str, format: &RowFormat, bad_rows: BadRows) -> Result<SourceExamples, String> {
     let folder = tempfile::tempdir().expect("a folder");
@@ -652,36 +652,15 @@ fn choices_are_asked_however_the_file_has_them() {
     assert_eq!(read.report.without_choices, 1);
 }
 
-/// Checks that the parsing rules of older releases still omit the fields that those releases left
-/// out of prompts, because a resumed run must get the prompts that it started with.
 #[test]
-fn legacy_readers_omit_the_fields_that_their_releases_left_out_of_prompts() {
+fn a_prompt_has_the_context_the_system_message_and_the_choices_of_its_row() {
     let row = r#"{"context": "Ice is cold.", "system": "Be brief.", "question": "Which is 5?", "choices": "6|5",
         "options": ["A)6", "B)5"], "answer": "B"}"#
         .replace('\n', " ");
-    let prompt = |options| {
-        let format = RowFormat {
-            options,
-            ..RowFormat::default()
-        };
-        let read = read_text(&row, &format, BadRows::Fail).expect("a row");
-        let example = &read.examples[0];
-        (example.prompt.clone(), example.earlier.len())
-    };
-    assert_eq!(
-        prompt(&crate::legacy::RELEASE_B4F79BC),
-        ("Which is 5?".to_owned(), 0)
-    );
-    let (text, turns) = prompt(&ReaderOptions::DEFAULT);
+    let read = read_text(&row, &RowFormat::default(), BadRows::Fail).expect("a row");
+    let (text, turns) = (&read.examples[0].prompt, read.examples[0].earlier.len());
     assert!(
         text.starts_with("Ice is cold.") && text.ends_with("B) 5") && turns == 1,
         "{text}"
     );
-    let old = row.replace("\"choices\": \"6|5\",", "");
-    let format = RowFormat {
-        options: &crate::legacy::RELEASE_344026D,
-        ..RowFormat::default()
-    };
-    let read = read_text(&old, &format, BadRows::Fail).expect("a row");
-    assert_eq!(read.examples[0].prompt, "Which is 5?\n\nA) A)6\nB) B)5");
 }

@@ -5,10 +5,7 @@
 
 use rusqlite::Connection;
 
-use super::SCHEMA_VERSION;
-
-/// Creates the tables that a journal lacks.
-pub(super) const SCHEMA: &str = include_str!("schema.sql");
+use crate::journal::{SCHEMA, SCHEMA_VERSION};
 
 /// A migration from one released schema to the next.
 struct Migration {
@@ -57,7 +54,7 @@ fn path_from(schema: u32) -> Option<&'static [Migration]> {
 
 /// Makes an older journal readable with the current schema, without changing the file. Returns
 /// false if its schema is unsupported.
-pub(super) fn make_readable(db: &Connection, schema: u32) -> rusqlite::Result<bool> {
+pub(crate) fn make_readable(db: &Connection, schema: u32) -> rusqlite::Result<bool> {
     let Some(steps) = path_from(schema) else {
         return Ok(false);
     };
@@ -68,7 +65,7 @@ pub(super) fn make_readable(db: &Connection, schema: u32) -> rusqlite::Result<bo
 }
 
 /// Brings the tables of a journal with this schema up to date, in the caller's transaction.
-pub(super) fn upgrade(db: &Connection, schema: u32) -> rusqlite::Result<()> {
+pub(crate) fn upgrade(db: &Connection, schema: u32) -> rusqlite::Result<()> {
     let mut steps = path_from(schema).unwrap_or_default().iter();
     steps.try_for_each(|step| db.execute_batch(step.upgrade))?;
     db.execute_batch(SCHEMA)

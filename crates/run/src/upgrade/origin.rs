@@ -1,0 +1,23 @@
+//! Supplies the parts of an [`Origin`] that earlier releases didn't record. Before 1c886022 they
+//! recorded none at all.
+
+use serde_json::{Map, Value, json};
+use tina_model_files::TemplateDialect;
+
+use crate::open::Origin;
+
+/// The dialect of the releases up to 0.3.0, which recorded none.
+pub(crate) const UNRECORDED_DIALECT: TemplateDialect = TemplateDialect::Minijinja;
+
+pub(crate) fn parse(json: &str) -> serde_json::Result<Origin> {
+    let mut origin: Map<String, Value> = serde_json::from_str(json)?;
+
+    // This is what 5abd0f2f recorded when it resumed or forked such a run.
+    let dialect = origin.entry("template_dialect").or_insert(Value::Null);
+    if dialect.is_null() || dialect == "legacy" {
+        *dialect = json!(UNRECORDED_DIALECT);
+    }
+    origin.entry("model_config").or_insert(json!({}));
+    origin.entry("fills_teacher_prompt").or_insert(false.into());
+    serde_json::from_value(origin.into())
+}
