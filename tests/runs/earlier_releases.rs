@@ -12,7 +12,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tina_base::digest::sha256;
+use tina_base::digest::{hex, sha256};
 use tina_data::{Dataset, PromptRenderer};
 use tina_model::ModelSource;
 use tina_run::{
@@ -441,6 +441,31 @@ fn a_run_that_was_configured_with_former_names_keeps_their_values_and_its_exampl
         said.contains(r#"reward.0.unscored: was "zero", is "skip""#),
         "{said}"
     );
+}
+
+/// The folder is named after a hash of the settings, which include the model's location and the rewards' keys.
+#[test]
+fn an_evaluation_has_the_folder_that_it_had_with_the_former_names() {
+    let stored = Stored::of("former-names");
+    let evaluations = stored.0.path().join("runs/renamed/evals");
+    let recorded = fs::read_dir(&evaluations)
+        .unwrap()
+        .flatten()
+        .next()
+        .unwrap();
+    let journal = rusqlite::Connection::open(recorded.path().join("run.db")).unwrap();
+    let [fingerprint, examples] = ["config", "problems"].map(|key| -> String {
+        let select = "SELECT value FROM meta WHERE key = ?1";
+        journal.query_row(select, [key], |row| row.get(0)).unwrap()
+    });
+    let settings =
+        fingerprint.replace("/tmp/project", stored.0.path().to_str().unwrap()) + &examples;
+    let hash = hex(&sha256(settings.as_bytes())[..4]);
+
+    stored.relocate("renamed");
+    stored.run(&["eval", "renamed", "--adapter", "latest"]);
+    let name = format!("held-out+held-out-without-form-k1-{hash}");
+    assert!(evaluations.join(name).exists());
 }
 
 #[test]

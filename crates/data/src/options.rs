@@ -15,6 +15,8 @@ pub struct ReaderOptions {
     pub name: &'static str,
     /// The header and the quoting of a CSV file are detected. Otherwise the first row is the header.
     pub csv_layouts: bool,
+    /// A table whose first row looks like the others has no header.
+    pub headerless_tables: bool,
     pub choices: ChoiceLayouts,
     /// Finds the calls of these tools in an assistant's text.
     pub find_calls: fn(&str, &[Value]) -> Option<ToolCalls>,
@@ -92,6 +94,7 @@ impl ReaderOptions {
     pub const DEFAULT: Self = Self {
         name: "typed",
         csv_layouts: true,
+        headerless_tables: true,
         choices: ChoiceLayouts::All,
         find_calls: |text, tools| ParsedReply::without_prompt(text).tool_calls(tools),
         role,
@@ -118,7 +121,7 @@ impl ReaderOptions {
         table_preambles: true,
         column_types: true,
         bare_prompts_in_groups: true,
-        column_fallbacks: |_| &[],
+        column_fallbacks: with_fewer_guesses,
     };
 
     /// Returns the repairs that apply if the config asks for these.
@@ -129,6 +132,28 @@ impl ReaderOptions {
             Repairs::ALL
         }
     }
+}
+
+/// A config overrules the detection of a table's header by naming its columns, as in `text,spam` above rows
+/// that end with `spam` or `ham`.
+fn with_fewer_guesses(_: &ReaderOptions) -> &'static [&'static ReaderOptions] {
+    const WITH_HEADER: ReaderOptions = ReaderOptions {
+        name: "with header",
+        headerless_tables: false,
+        ..ReaderOptions::DEFAULT
+    };
+    const HEADER_FIRST: ReaderOptions = ReaderOptions {
+        name: "header first",
+        table_preambles: false,
+        csv_group_headings: false,
+        ..WITH_HEADER
+    };
+    const PLAIN_TABLE: ReaderOptions = ReaderOptions {
+        name: "plain table",
+        more_table_layouts: false,
+        ..HEADER_FIRST
+    };
+    &[&WITH_HEADER, &HEADER_FIRST, &PLAIN_TABLE]
 }
 
 /// Returns the default options, with these switches off.

@@ -2,7 +2,7 @@
 //! keeps to them, and `layout` finds the header row.
 
 mod layout;
-mod legacy;
+mod plain;
 mod records;
 mod standard;
 
@@ -42,7 +42,7 @@ pub(crate) const HEADER_SEARCH_ROWS: usize = 10;
 /// including any lines above the header. `name` is used in error messages.
 pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     if !how.options.csv_layouts {
-        return legacy::rows(input, name, how);
+        return plain::rows(input, name, how);
     }
 
     let file = name.to_owned();
@@ -323,12 +323,12 @@ mod tests {
         assert_eq!(stored, [(2, Ok(r#"{"text":"a","label":"c"}"#.to_owned()))]);
     }
 
-    /// Reads a simple table and asserts that the current and the older reader agree.
+    /// Reads a simple table and asserts that the readers with and without detection agree.
     fn read(text: &str) -> Read {
         let today = read_as(text, &ReaderOptions::DEFAULT);
         assert_eq!(
             today,
-            read_as(text, crate::options::without!(csv_layouts)),
+            read_as(text, crate::options::without!(csv_layouts, verbatim)),
             "{text}"
         );
         today

@@ -11,7 +11,7 @@ use tina_data::{
 use tina_model::{LoraConfig, TextModel};
 use tina_results::{measure::Measure, summary::comparable};
 use tina_reward::{Accuracy, Reward, RewardKind};
-use tina_run::{ProgramIdentity, open::Run};
+use tina_run::{ProgramIdentity, journal::cache_key, open::Run};
 
 use super::{
     EvaluationOptions, SuiteExamples, adapters, caveats, options::OptionError,
@@ -65,7 +65,7 @@ pub(super) fn load(
     let rows = has_rows.then(|| data.rows_digest());
     let benchmarks = &rendered.benchmarks;
     let fingerprint = stored::fingerprint(options, max_tokens, adapters, &sizes, benchmarks, rows);
-    let settings = format!("{fingerprint}{}", data.digest());
+    let settings = format!("{}{}", cache_key(&fingerprint), data.digest());
     let model_digest = subject.model_digest.as_deref();
     let folder = stored::folder(options, &sizes, &settings, model_digest, &programs);
     let mut config = config(options, max_tokens, &folder, &data);

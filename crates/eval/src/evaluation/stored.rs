@@ -9,7 +9,7 @@ use tina_coordinator::evaluation::{EvaluationRun, FixedPolicy};
 use tina_run::{
     ProgramIdentity,
     folder::{EVALUATIONS, JOURNAL_FILE},
-    journal::{JournalReader, cache_key},
+    journal::JournalReader,
 };
 use tina_scoring::{ProgramSnapshot, advantage};
 use toml::{Table, Value};
@@ -97,8 +97,7 @@ pub(super) fn folder(
         .collect();
 
     // The settings have the locations of the model and of programs, whose files may have changed since.
-    let settings = cache_key(settings);
-    let usual = hashed_folder(options, &names, &settings);
+    let usual = hashed_folder(options, &names, settings);
     let changed = changed_content(&usual, model_digest, programs);
     hashed_folder(options, &names, &format!("{settings}{changed}"))
 }

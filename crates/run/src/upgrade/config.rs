@@ -48,14 +48,17 @@ pub(crate) fn text(text: &str, run_dir: &Path) -> Option<String> {
 }
 
 fn table(mut config: Table, run_dir: &Path) -> Option<Table> {
-    // A key that today's `config.toml` lacks was deleted by the user, so it must not be pinned.
     let had_former_names = rename_keys(&mut config);
     if !had_former_names && value_at(&config, RANK_TRANSPORT).is_none() {
         return None;
     }
 
     remove_retired(&mut config);
-    pin_former_behaviour(&mut config);
+    pin_resampling(&mut config);
+    // The `config.toml` of 5abd0f2f has today's names and these keys, unless the user has deleted one.
+    if had_former_names {
+        pin_former_behaviour(&mut config);
+    }
     test_script::replace_rewards(&mut config, run_dir);
     update_unset_keys(&mut config);
     Some(config)
@@ -76,18 +79,24 @@ fn remove_retired(config: &mut Table) {
     }
 }
 
+/// Releases up to 5abd0f2f resampled the groups whose total rewards were equal.
+fn pin_resampling(config: &mut Table) {
+    if let Some(Value::Table(algorithm)) = config.get_mut("algorithm")
+        && algorithm.get("max_resamples").and_then(Value::as_integer) > Some(0)
+    {
+        let sum = ResampleOn::Reward.as_str();
+        algorithm.entry("resample_on").or_insert(sum.into());
+    }
+}
+
 /// Adds the keys whose defaults differ from what Tina did before it had them. A stored config has
 /// every key of its release, so a missing key means that the run is older.
 pub(super) fn pin_former_behaviour(config: &mut Table) {
     let base = || Value::from(FrozenPolicy::Base.as_str());
-    if let Some(Value::Table(algorithm)) = config.get_mut("algorithm") {
-        if algorithm.get("kl_beta").and_then(Value::as_float) > Some(0.0) {
-            algorithm.entry("kl_reference").or_insert_with(base);
-        }
-        if algorithm.get("max_resamples").and_then(Value::as_integer) > Some(0) {
-            let sum = ResampleOn::Reward.as_str();
-            algorithm.entry("resample_on").or_insert(sum.into());
-        }
+    if let Some(Value::Table(algorithm)) = config.get_mut("algorithm")
+        && algorithm.get("kl_beta").and_then(Value::as_float) > Some(0.0)
+    {
+        algorithm.entry("kl_reference").or_insert_with(base);
     }
     if let Some(Value::Table(data)) = config.get_mut("data")
         && data.contains_key("pass_rate")
@@ -151,7 +160,7 @@ mod tests {
         let policies =
             |config: &RunConfig| [config.algorithm.kl_reference, config.data.pass_rate_policy];
 
-        let stored = format!("{keys}learner.rank_transport = 'grpc'\n");
+        let stored = format!("{keys}learner.rank_transport = 'grpc'\ncluster.page_port = 0\n");
         assert_eq!(policies(&parse(&stored)), [FrozenPolicy::Base; 2]);
         assert_eq!(parse(&stored).algorithm.resample_on, ResampleOn::Reward);
 
@@ -160,6 +169,13 @@ mod tests {
             policies(&parse(&(stored + chosen))),
             [FrozenPolicy::Initial; 2]
         );
+
+        let edited = parse(&format!(
+            "{keys}learner.rank_transport = 'grpc'\nsft.steps = 2"
+        ));
+        assert_eq!(policies(&edited), [FrozenPolicy::Initial; 2]);
+        assert_eq!(edited.sft, parse("sft.steps = 2").sft);
+        assert_eq!(edited.algorithm.resample_on, ResampleOn::Reward);
 
         assert_eq!(policies(&parse(keys)), [FrozenPolicy::Initial; 2]);
         assert_eq!(parse(keys).algorithm.resample_on, ResampleOn::Accuracy);

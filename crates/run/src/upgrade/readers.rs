@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_stored_run_may_name_what_earlier_releases_called_the_columns() {
+    fn a_stored_run_may_name_what_earlier_releases_called_the_columns() {
         let table =
             String::from_iter((0..20).map(|n| format!("{},Soup {n}\n", ["good", "bad"][n % 2])));
         let read_named = |options| {
@@ -187,7 +187,6 @@ mod tests {
         let begun_with = read_named(&RELEASE_BEA0253).unwrap();
         assert_eq!(begun_with.len(), 19);
         assert_eq!(read_named(&RELEASE_5ABD0F2F), Some(begun_with));
-        assert_eq!(read_named(&ReaderOptions::DEFAULT), None);
     }
 
     #[test]

@@ -128,7 +128,8 @@ impl TableLayout {
             rest.remove(0);
             has_headings = true;
         }
-        let lacks_header = split.first.is_some() && is_data(&names, &rest, options);
+        let lacks_header =
+            options.headerless_tables && split.first.is_some() && is_data(&names, &rest, options);
         if lacks_header {
             names = by_place(&names, &rest);
         }

@@ -109,6 +109,21 @@ fn the_columns_of_a_table_without_a_header_are_numbered() {
 }
 
 #[test]
+fn a_first_row_that_looks_like_data_is_the_header_if_the_config_names_its_columns() {
+    for (names, answers) in [
+        (["text", "spam"], ["spam", "ham"]),
+        (["review", "positive"], ["positive", "negative"]),
+        (["country", "2020"], ["1999", "2031"]),
+    ] {
+        let table = rows(&|n| format!("Soup {n},{}\n", answers[n % 2]));
+        let table = format!("{}\n{table}", names.join(","));
+        let read = read("p.csv", &table, names, &ReaderOptions::DEFAULT);
+        assert_eq!(read.examples.len(), 20, "{names:?}");
+        assert_eq!(read.examples[0].prompt, "Soup 0");
+    }
+}
+
+#[test]
 fn more_default_fields_add_context_to_prompts_and_filter_rejected_rows() {
     let science = r#"{"question": "What?", "support": "Soup is hot.", "correct_answer": "hot"}"#;
     let prompt = |options| {

@@ -1,5 +1,5 @@
-//! The CSV parser of older releases, kept for resumed runs and for configs that use its column
-//! names. It always treats the first row as the header, and a leading quote as the start of a
+//! The CSV parser for options without `csv_layouts`.
+//! It always treats the first row as the header, and a leading quote as the start of a
 //! quoted field.
 
 use std::{cmp::Reverse, io::BufRead as _};
