@@ -165,6 +165,38 @@ fn an_update_gives_the_adapter_of_a_fork_despite_a_replay_and_a_resume() {
     assert_eq!(changes(&bench, "f"), changes(&bench, "r"));
 }
 
+/// The service answers only the reload's trial, and some later completions don't need it.
+const FAILS_AFTER_TRIAL: &str = r#"
+import zlib
+tried = []
+
+def score(text):
+    if not tried:
+        tried.append(text)
+        return 1
+    if text in tried or zlib.crc32(text.encode()) % 2:
+        raise ConnectionError("the service is down")
+    return 0
+
+def compute_score(completions, **columns):
+    return [score(text) for text in completions]
+"#;
+
+#[test]
+fn an_outage_that_follows_a_reload_spends_no_step() {
+    let bench = bench(&[2]);
+    let options = "--set eval.examples=0 --set run.max_reward_outage_s=0.5";
+    let mut run = up(&bench, "r", options);
+    wait_after(&bench, &mut run, 2);
+    fs::write(bench.path("reward.py"), FAILS_AFTER_TRIAL).unwrap();
+    accepted(&bench, "reload", "reloaded after step 2");
+    go_on_after(&bench, 2);
+
+    let ended = run.finish();
+    assert_eq!(bench.steps_done("runs/r"), 2, "{}", ended.stdout);
+    assert!(ended.stderr.contains("is down"), "{}", ended.stderr);
+}
+
 #[test]
 fn a_reload_gives_the_adapter_of_a_resume_and_a_broken_edit_changes_nothing() {
     let bench = bench(&[3]);

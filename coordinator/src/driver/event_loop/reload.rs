@@ -29,7 +29,8 @@ use tina_run::{
 };
 use tina_scheduler::{Event, StopPolicy};
 use tina_scoring::{
-    ProgramSnapshot, ProgramWatch, PromptedCompletion, Scorer, advantage::AdvantageFunction,
+    Controls, ProgramSnapshot, ProgramWatch, PromptedCompletion, Scorer,
+    advantage::AdvantageFunction,
 };
 
 use super::{EventLoop, TaskResult};
@@ -56,6 +57,7 @@ pub(super) struct AdvantageInput {
 pub(in crate::driver) struct LoadedPrograms {
     snapshot: ProgramSnapshot,
     scorer: Scorer,
+    controls: Controls,
     advantage_function: Option<AdvantageFunction>,
     environment: Option<Environment>,
     former_best_steps: Vec<u64>,
@@ -131,7 +133,7 @@ impl EventLoop {
         let config = self.config.clone();
         let scorer = self.scorer.clone();
         let tokenizer = self.tokenizer.clone();
-        let controls = self.controls.clone();
+        let mut controls = self.controls.clone();
         let journal = self.shared.journal.clone();
         let run_dir = Path::new(&self.shared.spec.run_dir);
         let logs = run_dir.join(LOGS);
@@ -148,9 +150,11 @@ impl EventLoop {
         });
 
         async move {
-            let reloading = scorer.reload(&config, &snapshot, &logs, tokenizer, &controls, example);
+            let reloading =
+                scorer.reload(&config, &snapshot, &logs, tokenizer, &mut controls, example);
             Ok(Box::new(LoadedPrograms {
                 scorer: reloading.await?,
+                controls,
                 advantage_function: reload_advantages(
                     &config,
                     &snapshot,
@@ -326,7 +330,7 @@ impl EventLoop {
         }
 
         self.follow_scorer();
-        self.controls.mark_outdated();
+        self.controls = programs.controls;
     }
 
     /// Looks for edited programs in the background.

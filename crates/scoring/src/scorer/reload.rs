@@ -6,7 +6,6 @@ use futures::future::try_join_all;
 use tina_base::threads;
 use tina_config::RunConfig;
 use tina_model_files::Tokenizer;
-use tina_results::RewardValue;
 
 use super::{Controls, PromptedCompletion, Scorer, input::ScoringInput};
 use crate::{ProgramSnapshot, ScoringError};
@@ -15,14 +14,15 @@ impl Scorer {
     /// Returns a scorer with new processes. It shares this one's judges and sandboxes, and their costs.
     ///
     /// Each program must score its control without an error. One that has no control, because it has never
-    /// given a score, must at least respond to `example`.
+    /// given a score, must at least respond to `example`. `controls` get the new scores, so that a completion
+    /// which needs the program's service isn't replaced by one that doesn't.
     pub async fn reload(
         &self,
         config: &RunConfig,
         snapshot: &ProgramSnapshot,
         logs: &Path,
         tokenizer: Arc<Tokenizer>,
-        controls: &Controls,
+        controls: &mut Controls,
         example: Option<PromptedCompletion>,
     ) -> Result<Self, ScoringError> {
         let rules = self.rules.iter().enumerate();
@@ -32,6 +32,8 @@ impl Scorer {
             ..self.clone()
         };
         scorer.load_functions().await?;
+        let policies = scorer.retry_policies();
+        controls.mark_outdated();
 
         for (at, rule) in scorer.rules.iter().enumerate() {
             let Some(program) = rule.program() else {
@@ -45,9 +47,10 @@ impl Scorer {
                 continue;
             };
 
-            let values = scorer.try_program(at, &tokenizer, control).await?;
-            if let Some(first) = values.first()
-                && values.iter().all(|value| value.is_error)
+            let rescored = scorer.try_program(at, &tokenizer, control).await?;
+            let mut values = rescored.iter().map(|one| &one.completion.rewards[at]);
+            if let Some(first) = values.clone().next()
+                && values.all(|value| value.is_error)
             {
                 return Err(ScoringError::FailsOnControl {
                     reward: rule.name.clone(),
@@ -55,17 +58,18 @@ impl Scorer {
                     end_of_log: program.pool.end_of_log(),
                 });
             }
+            controls.offer_for(at, policies[at], &rescored);
         }
         Ok(scorer)
     }
 
-    /// Returns what the reward at the position `at` gives to those completions that it applies to.
+    /// Returns the completions that the reward at the position `at` applies to, with its new scores.
     async fn try_program(
         &self,
         at: usize,
         tokenizer: &Arc<Tokenizer>,
         completions: &[PromptedCompletion],
-    ) -> Result<Vec<RewardValue>, ScoringError> {
+    ) -> Result<Vec<PromptedCompletion>, ScoringError> {
         let (scorer, tokenizer) = (self.clone(), tokenizer.clone());
         let completions = completions.to_vec();
         let decoding =
@@ -73,11 +77,14 @@ impl Scorer {
         let mut pending = decoding.await?;
 
         let rule = &self.rules[at];
-        let requests = pending.iter_mut();
+        let mut step = Vec::with_capacity(pending.len());
+        for (one, input) in &mut pending {
+            step.push((&mut Arc::make_mut(&mut one.completion).rewards[at], &*input));
+        }
+        let requests = step.iter_mut();
         try_join_all(requests.map(|(value, input)| rule.score_externally(value, input))).await?;
-        let step = pending.iter_mut().map(|(value, input)| (value, &*input));
-        rule.score_step(step.collect()).await?;
-        Ok(pending.into_iter().map(|(value, _)| value).collect())
+        rule.score_step(step).await?;
+        Ok(pending.into_iter().map(|(one, _)| one).collect())
     }
 
     fn inputs_for(
@@ -85,14 +92,15 @@ impl Scorer {
         at: usize,
         tokenizer: &Tokenizer,
         completions: Vec<PromptedCompletion>,
-    ) -> Vec<(RewardValue, ScoringInput)> {
+    ) -> Vec<(PromptedCompletion, ScoringInput)> {
         let mut pending = Vec::new();
         for PromptedCompletion { completion, prompt } in completions {
             let mut copy = Arc::unwrap_or_clone(completion);
             if let Some(input) = self.score_text(tokenizer, &mut copy, prompt.as_deref())
                 && !copy.rewards[at].is_inapplicable
             {
-                pending.push((copy.rewards.swap_remove(at), input));
+                let completion = Arc::new(copy);
+                pending.push((PromptedCompletion { completion, prompt }, input));
             }
         }
         pending

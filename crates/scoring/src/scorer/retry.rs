@@ -67,22 +67,31 @@ impl Controls {
     /// Considers completions that were scored together.
     pub fn offer(&mut self, policies: &[RetryPolicy], scored: &[PromptedCompletion]) {
         for (reward, policy) in policies.iter().enumerate() {
-            for one in scored {
-                let value = one.completion.rewards.get(reward);
-                let Some(score) = value.and_then(|value| value.value) else {
-                    continue;
-                };
-                if self.0.get(&reward).is_some_and(|best| best.score >= score) {
-                    continue;
-                }
-                let completions = match policy {
-                    RetryPolicy::PerCompletion => vec![one.clone()],
-                    // A reward that is never retried still needs a control for a reload.
-                    RetryPolicy::PerStep | RetryPolicy::Never => scored.to_vec(),
-                    RetryPolicy::Episodes => break,
-                };
-                self.0.insert(reward, Control { score, completions });
+            self.offer_for(reward, *policy, scored);
+        }
+    }
+
+    pub(super) fn offer_for(
+        &mut self,
+        reward: usize,
+        policy: RetryPolicy,
+        scored: &[PromptedCompletion],
+    ) {
+        for one in scored {
+            let value = one.completion.rewards.get(reward);
+            let Some(score) = value.and_then(|value| value.value) else {
+                continue;
+            };
+            if self.0.get(&reward).is_some_and(|best| best.score >= score) {
+                continue;
             }
+            let completions = match policy {
+                RetryPolicy::PerCompletion => vec![one.clone()],
+                // A reward that is never retried still needs a control for a reload.
+                RetryPolicy::PerStep | RetryPolicy::Never => scored.to_vec(),
+                RetryPolicy::Episodes => return,
+            };
+            self.0.insert(reward, Control { score, completions });
         }
     }
 
