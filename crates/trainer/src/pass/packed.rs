@@ -58,6 +58,7 @@ impl PackedPass {
         let has_grammars = pass
             .sequences()
             .any(|sequence| !sequence.grammars.is_empty());
+        let row_uses = count_row_uses(pass, &rows_of_texts, packed.rows.len());
         let mut known = HashMap::new();
 
         for (number, (sequence, sequence_rows)) in pass.sequences().zip(&rows_of_texts).enumerate()
@@ -76,7 +77,12 @@ impl PackedPass {
             for (at, target) in sequence.placed_targets().enumerate() {
                 let row = sequence_rows[target.row as usize];
                 let next = packed.targets.len();
-                let place = *known.entry((row, target.token, owner)).or_insert(next);
+                // A GPU waits for this loop, and most rows have only one target, which needs no lookup.
+                let place = if row_uses[row as usize] > 1 {
+                    *known.entry((row, target.token, owner)).or_insert(next)
+                } else {
+                    next
+                };
                 packed.places.push(place);
                 if place == next {
                     packed.targets.push(Target { row, ..target });
@@ -120,4 +126,15 @@ impl PackedPass {
         )?;
         Ok(scored)
     }
+}
+
+/// Counts the targets that each of the `row_count` packed rows predicts.
+fn count_row_uses(pass: &Pass, rows_of_texts: &[Vec<u32>], row_count: usize) -> Vec<u32> {
+    let mut uses = vec![0; row_count];
+    for (sequence, rows) in pass.sequences().zip(rows_of_texts) {
+        for target in sequence.placed_targets() {
+            uses[rows[target.row as usize] as usize] += 1;
+        }
+    }
+    uses
 }
