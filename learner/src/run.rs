@@ -304,7 +304,7 @@ impl LearnerRun {
         Ok(LearnerReady {
             model_digest: self.model.digest.clone(),
             version: Some(self.version.clone()),
-            adapter_bytes: self.trainer.adapter_file()?.len() as u64,
+            adapter_bytes: self.trainer.lazy_adapter_file().size()? as u64,
             trainable_parameters: self.trainer.adapter().parameter_count(),
             model_parameters: self.model.decoder.config().parameter_count(),
             probe_logprobs: self.probe_logprobs.clone(),

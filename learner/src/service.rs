@@ -2,13 +2,15 @@
 //!
 //! 1. On Welcome it loads the run's model, restores the checkpoint that the run resumes from,
 //!    publishes the adapter, and reports Ready.
-//! 2. For each batch it trains, publishes the new adapter (weight sync), and reports the result.
-//!    A checkpoint that is due is written in the background, also during later steps.
+//! 2. For each batch it trains, and reports the result both before and after it has published the new
+//!    adapter (weight sync). Publishing, and writing a checkpoint that is due, may overlap the next step.
 //! 3. When the run ends or the process is shut down, it cancels the running step and saves a
 //!    checkpoint.
 //!
 //! Training runs on a separate thread, and continues while the coordinator is disconnected. If a
 //! learner crashes, its successor receives the batches since the last checkpoint again.
+
+mod publish;
 
 use std::{
     convert::Infallible,
@@ -29,10 +31,9 @@ use tina_base::{
 };
 use tina_config::RunConfig;
 use tina_http_client::openai::Outage;
-use tina_metrics::{Metric, wire};
 use tina_model::{Device, OperationCounter, Updates};
 use tina_net::{
-    adapters::{GrpcTransport, TransportError, Uploader},
+    adapters::{GrpcTransport, Uploader},
     client::{AuthInterceptor, ClientOptions, LocateError, learning_client},
     gpu_link::NcclTransport,
     listener::ListenOptions,
@@ -40,14 +41,14 @@ use tina_net::{
 };
 use tina_proto::v1::{
     BatchRefused, Goodbye, LearnerFailed, LearnerHeartbeat, LearnerHello, LearnerMessage,
-    LearnerStop, LearnerWelcome, PolicyVersion, RunSpec, learner_command::Command,
-    learner_message::Message,
+    LearnerStop, LearnerWelcome, RunSpec, learner_command::Command, learner_message::Message,
 };
 use tina_trainer::Progress;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Status, transport::Channel};
 use tracing::{info, warn};
 
+use self::publish::Publisher;
 use crate::{
     batch::{Batch, BatchAssembler},
     checkpoint::CheckpointStore,
@@ -120,6 +121,7 @@ pub async fn run(
         listener: None,
         run: None,
         task: None,
+        publisher: Publisher::default(),
         saving: None,
         is_checkpoint_due: false,
         unreported_save_time: Duration::ZERO,
@@ -161,6 +163,7 @@ struct Learner {
     /// The background task that loads the model or runs a training step. It continues if the
     /// connection is lost.
     task: Option<BlockingTask<ComputeResult>>,
+    publisher: Publisher,
     /// The checkpoint that is being written, if there is one.
     saving: Option<BlockingTask<Result<Duration, LearnerError>>>,
     /// Whether the current version needs a checkpoint that hasn't begun. That holds up the next
@@ -255,17 +258,16 @@ impl Learner {
     }
 
     /// Starts writing the checkpoint that is due, unless another one is being written.
-    fn save_if_due(&mut self) -> Result<(), LearnerError> {
+    fn save_if_due(&mut self) {
         if !self.is_checkpoint_due || self.saving.is_some() {
-            return Ok(());
+            return;
         }
         self.is_checkpoint_due = false;
         if let Some(run) = &mut self.run
-            && let Some(pending) = run.take_checkpoint()?
+            && let Some(pending) = run.take_checkpoint()
         {
             self.saving = Some(run_blocking(move || pending.write()));
         }
-        Ok(())
     }
 
     /// Waits for the coordinator's Welcome message. A restarted learner can connect before the
@@ -575,11 +577,9 @@ impl Role for Learner {
         let mut welcome = Some(first);
         self.batch = None;
 
-        // This future uploads the new adapter, and then yields the message to send to the
-        // coordinator.
-        let mut publishing: Option<BoxFuture<'static, Result<Message, End>>> = None;
+        let mut publishing = None;
         loop {
-            self.save_if_due()?;
+            self.save_if_due();
 
             // A training step from the previous connection may still be running. The coordinator's
             // Welcome message is handled only after that step has finished.
@@ -599,7 +599,8 @@ impl Role for Learner {
                         permit.send(self.heartbeat());
                     }
                 }
-                Some(computed) = OptionFuture::from(self.task.as_mut()) => {
+                // Results must stay in order, and only the newest adapter may be unpublished.
+                Some(computed) = OptionFuture::from(self.task.as_mut()), if publishing.is_none() => {
                     self.task = None;
                     self.teacher = None;
                     let (run, outcome) = computed.map_err(LearnerError::from)?;
@@ -607,10 +608,12 @@ impl Role for Learner {
                     let message = outcome?;
 
                     if let (Some(run), None) = (&self.run, &welcome) {
-                        let version = run.version.clone();
-                        let bytes = run.trainer.adapter_file().map_err(LearnerError::from)?;
-                        self.activity = Activity::Idle { step: version.step };
-                        publishing = Some(publish(self.uploads(session), version, bytes, message).boxed());
+                        self.activity = Activity::Idle { step: run.version.step };
+                        if let Some(early) = self.publisher.early_result(&message) {
+                            session.send(early).await?;
+                        }
+                        let uploads = self.uploads(session);
+                        publishing = Some(self.publisher.start(uploads, run, message));
                     }
                     let now = std::time::Instant::now();
                     self.is_checkpoint_due = self.run.as_ref().is_some_and(|run| run.is_checkpoint_due(now));
@@ -621,9 +624,9 @@ impl Role for Learner {
                 }
                 Some(published) = OptionFuture::from(publishing.as_mut()) => {
                     publishing = None;
-                    session.send(published?).await?;
+                    session.send(self.publisher.finish(published?)).await?;
                 }
-                command = session.next(), if publishing.is_none() && !self.is_checkpoint_due => {
+                command = session.next(), if !self.is_checkpoint_due => {
                     self.command(session, command?).await?;
                 }
             }
@@ -647,35 +650,6 @@ impl Role for Learner {
     fn is_refusal(code: Code, welcomed: bool) -> bool {
         session::is_refusal(code) || (code == Code::Aborted && !welcomed)
     }
-}
-
-/// Uploads the adapter of `version` to the coordinator. Once the upload is complete, returns
-/// `message` for the caller to send.
-async fn publish(
-    adapters: GrpcTransport,
-    version: PolicyVersion,
-    bytes: Arc<Vec<u8>>,
-    mut message: Message,
-) -> Result<Message, End> {
-    let started = Instant::now();
-    match adapters.publish(&version, &bytes).await {
-        Ok(()) => {}
-        Err(error @ (TransportError::GaveUp { .. } | TransportError::BadChunk { .. })) => {
-            return Err(End::Lost(error.to_string()));
-        }
-        Err(error) => return Err(LearnerError::from(error).into()),
-    }
-
-    match &mut message {
-        Message::Ready(_) => info!(version = %version.short(), "ready"),
-        Message::StepResult(result) => wire::edit_learner_metrics(result, |metrics| {
-            let seconds = started.elapsed().as_secs_f64();
-            metrics.set(Metric::SecondsPublish, seconds);
-            metrics.add(Metric::LearnerSeconds, seconds);
-        }),
-        _ => {}
-    }
-    Ok(message)
 }
 
 /// Sends the adapter to workers from GPU to GPU (weight sync), in the background. Workers that

@@ -95,7 +95,6 @@ impl LearnerRun {
         };
 
         let probe_logprobs = self.probe_while_hashing()?;
-        let bytes = self.trainer.adapter_file()?;
         let version = PolicyVersion::new(self.version.step + 1, self.trainer.adapter_digest()?);
 
         let mut metrics = outcome.metrics;
@@ -113,7 +112,7 @@ impl LearnerRun {
         }
         let result = StepResult {
             version: Some(version.clone()),
-            adapter_bytes: bytes.len() as u64,
+            adapter_bytes: self.trainer.lazy_adapter_file().size()? as u64,
             probe_logprobs: probe_logprobs.clone(),
             apart: outcome.logprob_mismatch,
             advantages: outcome.advantages,

@@ -122,17 +122,18 @@ impl AdapterLoader {
         timing.adopted += 1;
         let is_due =
             timing.adopted.is_power_of_two() || timing.adopted.is_multiple_of(MAX_PROBE_INTERVAL);
-        if !is_due && shared.probe[..] == self.plan.probe[..] {
-            return ReadyAdapter::new(
+        let mut ready = if !is_due && shared.probe[..] == self.plan.probe[..] {
+            ReadyAdapter::new(
                 version,
                 shared.adapter,
                 shared.probe_logprobs,
                 timing.seconds,
-            );
-        }
-
-        let ready = self.prepare(version, shared.adapter)?;
+            )?
+        } else {
+            self.prepare(version, shared.adapter)?
+        };
         timing.seconds = ready.acknowledgement.seconds;
+        ready.acknowledgement.is_shared = true;
         Ok(ready)
     }
 
@@ -211,6 +212,7 @@ mod tests {
         assert_ne!(first.probe_logprobs, shared.probe_logprobs);
         assert_eq!(third.probe_logprobs, shared.probe_logprobs);
         assert_eq!(third.seconds, second.seconds);
+        assert!(first.is_shared && third.is_shared);
         assert_eq!(fourth.probe_logprobs, first.probe_logprobs);
 
         shared.probe.pop();
@@ -235,6 +237,7 @@ mod tests {
             let (version, bytes) = adapter(shift);
             let ready = loader.load(version.clone(), &bytes).unwrap();
             assert_eq!(ready.adapter.version(), &version);
+            assert!(!ready.acknowledgement.is_shared);
             ready.acknowledgement.probe_logprobs
         });
         assert_eq!((one.len(), other.len()), (3, 3));

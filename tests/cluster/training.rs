@@ -2,7 +2,8 @@
 //! requests must work meanwhile, and the number of workers must not change the adapter.
 
 use serde_json::Value;
-use tina_proto::v1::{Phase, StepRecord};
+use tina_proto::v1::{Phase, SpanKind, StepRecord};
+use tina_run::journal::JournalReader;
 
 use crate::fixtures::{Bench, Role, STEPS, tina};
 
@@ -103,6 +104,30 @@ fn a_cluster_trains_and_serves_status_requests_meanwhile() {
     let adapter = std::path::Path::new(summary["adapter"].as_str().unwrap());
     assert!(adapter.join("adapter_config.json").is_file());
     assert!(adapter.join("adapter_model.safetensors").is_file());
+}
+
+#[test]
+fn a_step_waits_for_the_upload_of_its_adapter_only_if_something_needs_it() {
+    let bench = Bench::new();
+    let waiting_steps = |name: &str, share: &str| {
+        let sets = ["run.steps=6", "eval.every=4", share];
+        let arguments = sets.map(|set| ["--set", set]).concat();
+        bench.up(name, &arguments).finish().summary();
+
+        let path = bench.path(&format!("runs/{name}/run.db"));
+        let journal = JournalReader::open(&path).unwrap().unwrap();
+        let mut waiting = Vec::new();
+        for (step, timeline) in journal.timelines(1..=6).unwrap() {
+            let mut spans = timeline.spans.into_iter();
+            if spans.any(|span| span.kind() == SpanKind::Publish && span.end > span.start) {
+                waiting.push(step);
+            }
+        }
+        waiting
+    };
+    assert_eq!(waiting_steps("one", "rollout.share_model=true"), [4, 6]);
+    assert_eq!(waiting_steps("two", "rollout.share_model=false").len(), 6);
+    assert!(bench.final_adapter("one") == bench.final_adapter("two"));
 }
 
 #[test]

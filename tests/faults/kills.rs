@@ -2,8 +2,9 @@
 //! by progress, never by sleeping.
 
 use serde_json::Value;
+use tina_base::digest::sha256;
 
-use crate::fixtures::{Bench, STEPS};
+use crate::fixtures::{Bench, ENDLESS, STEPS};
 
 #[test]
 fn killing_any_role_leaves_the_adapter_byte_identical() {
@@ -32,6 +33,36 @@ fn killing_any_role_leaves_the_adapter_byte_identical() {
         let log = bench.path(&format!("runs/{name}/logs/{log}.log"));
         let log = std::fs::read_to_string(log).unwrap();
         assert!(log.contains("signal: 9"), "it died in mid-run:\n{log}");
+    }
+}
+
+/// The adapter is large, so that its upload is usually still running when its step is reported.
+#[test]
+fn a_learner_that_dies_during_an_upload_loses_no_adapter() {
+    let sets = [
+        "--set=algorithm.prompts_per_step=2",
+        "--set=algorithm.completions_per_prompt=2",
+        "--set=sampling.max_tokens=4",
+        "--set=eval.examples=0",
+        "--set=lora.rank=512",
+        "--set=run.keep_every=1",
+    ];
+    let bench = Bench::new();
+    let mut up = bench.up("run", &[&sets[..], &ENDLESS].concat());
+    up.wait_for_step(2);
+    up.kill("learner");
+    let killed_at = up.wait_for_step(2).step;
+    up.wait_for_step(killed_at + 2);
+    up.signal("INT");
+    let ended = up.finish();
+    ended.summary_of_stopped();
+    assert!(!ended.stdout.contains("could not load"), "{}", ended.stdout);
+
+    for step in bench.steps("run") {
+        let name = format!("{:06}", step.step);
+        let path = format!("runs/run/adapters/{name}/adapter_model.safetensors");
+        let file = std::fs::read(bench.path(&path)).expect(&path);
+        assert_eq!(sha256(&file)[..], step.version.unwrap().digest, "{name}");
     }
 }
 

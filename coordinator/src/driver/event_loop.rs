@@ -139,6 +139,8 @@ pub(super) struct EventLoop {
     episodes: Option<Episodes>,
     /// The program that requests each step, if there is one.
     caller: Option<Caller>,
+    /// Whether that program waits for the newest adapter to be written.
+    is_save_requested: bool,
     scorer: Scorer,
     advantage_function: Option<AdvantageFunction>,
     exploration: Exploration,
@@ -359,15 +361,16 @@ impl EventLoop {
             for command in commands.drain(..) {
                 self.execute(command);
             }
-            // Save the adapter after executing the commands, because one of the commands may be a
-            // rollback, which deletes the adapters of later steps.
             if is_new && let Some(version) = policy {
                 self.leave_improvement(version.step);
-                self.policies.save(version, now);
                 if is_first {
                     self.report_ready(version);
                 }
             }
+            // Save the adapter after executing the commands, because one of the commands may be a
+            // rollback, which deletes the adapters of later steps.
+            self.policies.save_current(now);
+            self.save_for_caller();
         }
     }
 

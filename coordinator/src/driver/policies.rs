@@ -81,6 +81,8 @@ pub(super) struct Policies {
     fixed: Vec<FixedPolicy>,
     /// The version whose adapter is pinned in memory.
     current: Option<Version>,
+    /// The current version, until its adapter has arrived and is scheduled to be saved.
+    unsaved: Option<Version>,
 }
 
 impl Policies {
@@ -94,6 +96,7 @@ impl Policies {
             folder: Some((folder, SaveSchedule::new(config))),
             fixed: Vec::new(),
             current: None,
+            unsaved: None,
         }
     }
 
@@ -103,6 +106,7 @@ impl Policies {
             folder: None,
             fixed: fixed.0,
             current: None,
+            unsaved: None,
         }
     }
 
@@ -124,14 +128,28 @@ impl Policies {
             self.memory.put(version.into(), bytes);
         }
         self.memory.pin(&version.digest);
+        self.unsaved = Some(version);
         Ok(true)
     }
 
-    /// Saves a trained adapter to disk, now or later. The initial adapter (step 0) is not saved.
-    pub(super) fn save(&mut self, version: Version, now: Duration) {
+    /// Returns the current version if the learner hasn't delivered its adapter yet.
+    pub(super) fn awaited(&self) -> Option<Version> {
+        self.unsaved
+    }
+
+    /// Once the current adapter has arrived, saves it to disk, now or later. The initial adapter (step 0)
+    /// is not saved.
+    pub(super) fn save_current(&mut self, now: Duration) {
+        let Some(version) = self.unsaved else {
+            return;
+        };
+        let Some(bytes) = self.memory.get(&version.digest) else {
+            return;
+        };
+
+        self.unsaved = None;
         if version.step > 0
             && let Some((_, schedule)) = &mut self.folder
-            && let Some(bytes) = self.memory.get(&version.digest)
         {
             schedule.add(version, bytes);
             self.write_if_due(now);

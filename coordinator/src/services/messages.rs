@@ -84,6 +84,11 @@ impl Limits {
                     Box::new(ready),
                 )
             }
+            Message::EarlyResult(result) => {
+                self.check_result(&result)?;
+                let version = policy_version(result.version.as_ref())?;
+                Event::EarlyResult(stream, version, Box::new(result))
+            }
             Message::StepResult(result) => {
                 self.check_result(&result)?;
                 Event::StepResult(

@@ -557,7 +557,8 @@ declare_metrics! {
             [asynchronous training](algorithms.md#asynchronous-off-policy-training).",
     }
 
-    /// The time that the learner took to upload the new adapter.
+    /// The time that the learner took to serialize and upload the new adapter. If the next step
+    /// doesn't wait for that, it is the time of the previous upload.
     SecondsPublish("learner.seconds_publish", Seconds, NonNegative, Time) {
         listed_with: Metric::SecondsSync,
     }

@@ -2,6 +2,7 @@
 //! kernels, and loading and saving in PEFT's format.
 
 mod embeddings;
+mod file;
 mod folder;
 mod random;
 
@@ -339,28 +340,6 @@ impl Adapter {
     /// Fails if a tensor can't be created.
     pub fn without_copies(&self) -> Result<Self> {
         self.with_parameters(self.parameters())
-    }
-
-    /// Writes PEFT's `adapter_model.safetensors`. The same weights give the same bytes.
-    ///
-    /// # Errors
-    /// Fails if the weights aren't f32 tensors in host memory.
-    pub fn to_safetensors(&self) -> Result<Vec<u8>> {
-        let matrices: Vec<&Tensor> = self.matrices.iter().collect();
-        let metadata = HashMap::from([("format".to_owned(), "pt".to_owned())]);
-        // The views borrow the weights, whereas serializing a tensor would copy it first.
-        let written = with_slices(&matrices, |values| {
-            let mut views = Vec::with_capacity(values.len());
-            for (matrix, values) in matrices.iter().zip(values) {
-                let bytes = bytemuck::cast_slice(values);
-                views.push(TensorView::new(Dtype::F32, matrix.dims().to_vec(), bytes)?);
-            }
-            safetensors::serialize(
-                self.parameter_names().into_iter().zip(views),
-                Some(metadata),
-            )
-        })?;
-        written.map_err(|error| ModelError::Adapter(format!("cannot be written: {error}")))
     }
 }
 

@@ -10,7 +10,9 @@
 use tina_base::{Version, device::DeviceName};
 use tina_proto::v1;
 
-use super::{Scheduler, learner::Learner, types::Command, workers::Worker};
+use super::{
+    Scheduler, early_result::shares_adapter, learner::Learner, types::Command, workers::Worker,
+};
 
 impl Scheduler {
     /// Tells workers to load the policy version, if they lack it.
@@ -20,10 +22,14 @@ impl Scheduler {
             .learner
             .as_ref()
             .filter(|learner| learner.is_idle() && learner.held == Some(version));
+        let awaits_upload = self.awaits_upload();
         let mut loads = Vec::new();
         let mut gpu_links = Vec::new();
         for worker in self.workers.open.values_mut() {
             if !worker.is_due_to_load(version, self.plan.sync_deadline, self.now) {
+                continue;
+            }
+            if awaits_upload && !sender.is_some_and(|learner| shares_adapter(worker, learner)) {
                 continue;
             }
             // The learner blocks until a worker receives, so a worker that is still busy with an

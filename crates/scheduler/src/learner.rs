@@ -120,7 +120,9 @@ impl Scheduler {
     /// Whether the learner is repeating the recorded steps that are newer than its checkpoint.
     /// Workers have no policy version to sample with until the learner has caught up.
     pub(super) fn is_catching_up(&self) -> bool {
-        self.policy.is_none() && self.learner.as_ref().is_some_and(|learner| learner.busy)
+        let rebuilds_policy = self.awaits_upload() && self.version_to_replay_from().is_some();
+        let is_busy = self.learner.as_ref().is_some_and(|learner| learner.busy);
+        (self.policy.is_none() || rebuilds_policy) && is_busy
     }
 
     /// Returns the learner if `stream` is the learner's connection, and records that the learner is
@@ -255,7 +257,8 @@ impl Scheduler {
     /// has it. That needs the batch and the settings that it was trained with.
     pub fn can_record_next_step(&self) -> bool {
         if self.policy.is_some() {
-            return self.batch.is_some();
+            // The learner has to go back to a step whose adapter it never delivered.
+            return self.batch.is_some() && !self.awaits_upload();
         }
         let next = self.done.steps() + 1;
         if next > self.plan.steps || self.plan.settings_since == Some(self.done.steps()) {
@@ -287,7 +290,7 @@ impl Scheduler {
             }
         }
         match self.batch.take_if(|batch| batch.step() == version.step) {
-            Some(batch) => self.close_step(batch, version, result),
+            Some(batch) => self.close_step(batch, version, result, 0.0),
             None => self.refuse_future(version, recorded),
         }
     }
@@ -320,6 +323,8 @@ impl Scheduler {
             self.adopt(version, Some(probe));
         } else if self.policy.is_none() {
             self.adopt(version, Some(probe));
+        } else {
+            self.confirm_upload(version);
         }
     }
 
@@ -366,6 +371,7 @@ impl Scheduler {
             version,
             probe,
             follows_clear_update: false,
+            is_published: true,
             since: self.now,
             synced_at: None,
         });
@@ -447,20 +453,18 @@ impl Scheduler {
         version: Version,
         result: v1::StepResult,
     ) {
-        let Some(learner) = self.learner_lives(stream) else {
+        if self.learner_lives(stream).is_none() {
             return;
-        };
-        let held = learner.held.map(|held| held.step + 1);
-        if learner.busy && held == Some(version.step) {
-            learner.busy = false;
-            learner.held = Some(version);
-            if version.step <= self.done.steps() {
-                return self.take_known(version, result.probe_logprobs);
-            }
-            let trained = |batch: &mut Batch| batch.sent && batch.step() == version.step;
-            if let Some(batch) = self.batch.take_if(trained) {
-                return self.close_step(batch, version, result);
-            }
+        }
+        if version.step <= self.done.steps() && self.end_training(version) {
+            return self.take_known(version, result.probe_logprobs);
+        }
+        if self.confirm_upload(version) {
+            return;
+        }
+        if let Some(batch) = self.take_trained_batch(version) {
+            let seconds_publish = wire::learner_metrics(&result).get(Metric::SecondsPublish);
+            return self.close_step(batch, version, result, seconds_publish.unwrap_or(0.0));
         }
         let text = format!(
             "the learner sent an unexpected result of step {}",
@@ -469,10 +473,39 @@ impl Scheduler {
         self.out.push(Command::Warn(text));
     }
 
+    /// Makes the learner idle with `version`. Returns false if it wasn't training that step.
+    fn end_training(&mut self, version: Version) -> bool {
+        let Some(learner) = &mut self.learner else {
+            return false;
+        };
+        if !learner.busy || learner.held.map(|held| held.step + 1) != Some(version.step) {
+            return false;
+        }
+        learner.busy = false;
+        learner.held = Some(version);
+        true
+    }
+
+    /// Takes the batch from which the learner has made `version`, unless that is no new step.
+    pub(super) fn take_trained_batch(&mut self, version: Version) -> Option<Batch> {
+        let batch = self.batch.as_ref()?;
+        if batch.sent && batch.step() == version.step && self.end_training(version) {
+            return self.batch.take();
+        }
+        None
+    }
+
     /// Records the finished step, and makes its version the one that workers sample with.
-    fn close_step(&mut self, batch: Batch, version: Version, result: v1::StepResult) {
+    /// `seconds_publish` is how long the step has waited for the upload.
+    pub(super) fn close_step(
+        &mut self,
+        batch: Batch,
+        version: Version,
+        result: v1::StepResult,
+        seconds_publish: f64,
+    ) {
         let mut metrics = wire::learner_metrics(&result);
-        let times = self.end_timeline(metrics.get(Metric::SecondsPublish).unwrap_or(0.0));
+        let times = self.end_timeline(seconds_publish);
         let follows_clear_update = is_clear_update(&metrics);
 
         metrics.extend(batch.metrics.iter());

@@ -13,7 +13,7 @@
 //! - `rounds` tracks the sampling for each step and evaluation, and handles arriving completions.
 //! - `dispatch` assigns samples to workers, by their measured speed.
 //! - `learner` has the learner and its batch, resuming and replaying. `fixed_policies` replaces it in
-//!   a standalone evaluation.
+//!   a standalone evaluation. `early_result` lets the next step overlap the upload of an adapter.
 //! - `policy` has the policy version to sample with, and the log-prob check that verifies weight sync.
 //!   `numerics` says when those must be equal, and `direct` schedules weight sync over NCCL.
 //! - `ending` decides what a pause, a stop or an early end means for the open steps, and keeps the reason.
@@ -35,6 +35,7 @@ mod changes;
 mod deadlines;
 mod direct;
 mod dispatch;
+mod early_result;
 mod ending;
 mod fixed_policies;
 #[cfg(test)]
@@ -180,6 +181,9 @@ impl Scheduler {
                 self.learner_ready(stream, version, *ready);
             }
             Event::LearnerHeartbeat(stream, beat) => self.learner_heartbeat(stream, beat),
+            Event::EarlyResult(stream, version, result) => {
+                self.early_result(stream, version, *result);
+            }
             Event::StepResult(stream, version, result) => {
                 self.step_result(stream, version, *result);
             }
@@ -308,7 +312,8 @@ impl Scheduler {
             if self.rounds.open.values().any(Round::is_complete) && self.close_rounds() {
                 continue;
             }
-            if !self.has_work_left() && self.may_finish() && !self.is_held {
+            let must_wait = self.is_held || self.awaits_upload();
+            if !self.has_work_left() && self.may_finish() && !must_wait {
                 return self.finish();
             }
             return self.dispatch();

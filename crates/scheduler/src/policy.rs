@@ -18,6 +18,8 @@ pub(super) struct Policy {
     pub(super) probe: Option<Probe>,
     /// Whether the step that produced this version must have changed every worker's probe.
     pub(super) follows_clear_update: bool,
+    /// Whether the coordinator has the adapter, so that any worker can fetch it.
+    pub(super) is_published: bool,
     /// When workers were first told to load this version.
     pub(super) since: Duration,
     /// When the first worker finished loading this version.

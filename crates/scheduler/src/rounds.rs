@@ -69,7 +69,11 @@ impl History {
 
     /// Whether the plan evaluates the newest version, be that done already or not.
     pub(super) fn eval_is_planned(&self, plan: &SchedulerPlan) -> bool {
-        let done = self.steps();
+        self.eval_is_planned_at(self.steps(), plan)
+    }
+
+    /// Whether the plan evaluates the version that exists after `done` steps.
+    pub(super) fn eval_is_planned_at(&self, done: u64, plan: &SchedulerPlan) -> bool {
         let due = (done == 0 && plan.eval_before)
             || plan.eval_after_sft == Some(done)
             || self.requested_eval == Some(done)
@@ -170,7 +174,8 @@ impl Scheduler {
             return false;
         }
         if id.purpose() == Purpose::Eval {
-            return self.is_synced();
+            // An evaluated adapter is saved, because it may be the best one.
+            return self.is_synced() && !self.awaits_upload();
         }
         if self.done.steps() < self.plan.oldest_version(id.step()) {
             return false;

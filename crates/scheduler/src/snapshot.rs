@@ -196,8 +196,8 @@ impl Scheduler {
         if self.is_catching_up() {
             return None;
         }
-        let needs_learner =
-            !self.has_fixed_policies() && (self.policy.is_none() || self.batch.is_some());
+        let needs_learner = !self.has_fixed_policies()
+            && (self.policy.is_none() || self.batch.is_some() || self.awaits_upload());
         match &self.learner {
             None if needs_learner => return Some("waiting for a learner to connect".into()),
             Some(learner) if needs_learner && learner.held.is_none() => {

@@ -3,6 +3,7 @@
 mod ahead;
 mod changes;
 mod dispatch;
+mod early_result;
 mod ending;
 mod learner;
 mod pacing;

@@ -153,6 +153,8 @@ pub enum Event {
     /// The learner has loaded its model and published the adapter of the given policy version.
     LearnerReady(StreamId, Version, Box<v1::LearnerReady>),
     LearnerHeartbeat(StreamId, v1::LearnerHeartbeat),
+    /// The learner has finished a step, and is uploading its adapter. [`Event::StepResult`] follows.
+    EarlyResult(StreamId, Version, Box<v1::StepResult>),
     /// The learner has finished a step and published the adapter of the given policy version.
     StepResult(StreamId, Version, Box<v1::StepResult>),
     BatchRefused(StreamId, v1::BatchRefused),

@@ -89,6 +89,8 @@ pub(super) struct Worker {
     pub(super) refused: Option<String>,
     /// The policy version that the worker last reported as loaded.
     pub(super) loaded: Option<Version>,
+    /// Whether the worker took that version from a learner in its process.
+    pub(super) has_shared_adapter: bool,
     /// When the worker was told to load the current policy version.
     pub(super) load_requested_at: Option<Duration>,
     load_failures: u32,
@@ -523,6 +525,7 @@ impl Scheduler {
         }
         worker.probe_diff = difference;
         worker.loaded = version;
+        worker.has_shared_adapter = loaded.is_shared;
         worker.load_error = None;
         worker.probe_cost = Some(cost_from_probe(loaded));
         self.workers.last_probe_cost = worker.probe_cost;

@@ -43,6 +43,7 @@
 //! - [`memory`] decides which layers use activation checkpointing.
 
 mod adamw;
+mod adapter_file;
 pub mod advantage;
 mod error;
 pub mod loss;
@@ -61,6 +62,7 @@ mod update;
 
 pub use self::{
     adamw::AdamW,
+    adapter_file::AdapterFile,
     error::{OptimizerStateError, SequenceError, TrainError, UnknownToken},
     loss::Loss,
     muon::Muon,

@@ -1,14 +1,14 @@
 //! The trainer, which accumulates gradients and applies optimizer steps to a LoRA adapter.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use candle_core::Tensor;
-use tina_base::digest::{Digest, sha256};
+use tina_base::digest::Digest;
 use tina_grammar::GrammarCompiler;
 use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, TopK, Updates};
 
 use crate::{
-    Loss, Optimizer, Progress, TrainError, TrainingSequence,
+    AdapterFile, Loss, Optimizer, Progress, TrainError, TrainingSequence,
     adamw::Moments,
     loss::LossStats,
     micro_batch::{MicroBatch, PrefixSharing, groups, pack_sequences},
@@ -80,25 +80,20 @@ pub struct Trainer {
 /// An in-memory copy of the adapter and optimizer state. It is cheap to take and to restore.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    adapter: Adapter,
+    file: AdapterFile,
     moments: StoredMoments,
-    /// The serialized adapter, which is created on first use.
-    file: OnceLock<Arc<Vec<u8>>>,
-    digest: OnceLock<Digest>,
 }
 
 impl Snapshot {
     fn new(adapter: Adapter, moments: StoredMoments) -> Self {
         Self {
-            adapter,
+            file: AdapterFile::new(adapter),
             moments,
-            file: OnceLock::new(),
-            digest: OnceLock::new(),
         }
     }
 
     pub fn adapter(&self) -> &Adapter {
-        &self.adapter
+        self.file.adapter()
     }
 }
 
@@ -176,7 +171,12 @@ impl Trainer {
         options: TrainerOptions,
     ) -> Result<Self, TrainError> {
         let moments = Moments::new(&adapter.parameters())?;
-        Ok(Self::with(decoder, adapter, moments, options))
+        Ok(Self::with(
+            decoder,
+            AdapterFile::new(adapter),
+            moments,
+            options,
+        ))
     }
 
     /// Restores a trainer from [`Trainer::save`]. Training resumes bit for bit.
@@ -196,21 +196,21 @@ impl Trainer {
                 Moments::from_safetensors(bytes, *updates, &names, &parameters)?
             }
         };
-        let trainer = Self::with(decoder, adapter, moments, options);
-        let _ = trainer.weights.file.set(saved.adapter.clone());
-        Ok(trainer)
+        let file = AdapterFile::from_bytes(adapter, saved.adapter.clone());
+        Ok(Self::with(decoder, file, moments, options))
     }
 
     fn with(
         decoder: Arc<Decoder>,
-        adapter: Adapter,
+        file: AdapterFile,
         moments: Moments,
         options: TrainerOptions,
     ) -> Self {
+        let moments = StoredMoments::Host(moments);
         Self {
             options,
             decoder,
-            weights: Snapshot::new(adapter, StoredMoments::Host(moments)),
+            weights: Snapshot { file, moments },
             gradients: None,
         }
     }
@@ -317,14 +317,19 @@ impl Trainer {
     /// Applies gradient clipping and an optimizer update, and returns the gradient norm before
     /// clipping. Does nothing if no gradient was accumulated since the last step.
     pub fn step(&mut self, optimizer: impl Into<Optimizer>) -> Result<f64, TrainError> {
-        let Some(accumulated) = self.gradients.take() else {
+        let Some(mut accumulated) = self.gradients.take() else {
             return Ok(0.0);
         };
+        // Without a gradient on the GPU, the optimizer's state would move to the host and back.
+        if accumulated.is_empty() && matches!(self.weights.moments, StoredMoments::Gpu { .. }) {
+            let zeros = vec![0.0; self.decoder.gradient_count(self.adapter())];
+            accumulated = self.decoder.gradients_from_values(self.adapter(), &zeros)?;
+        }
 
         let update = Update {
             optimizer: optimizer.into(),
             offload: self.options.offload_optimizer,
-            adapter: &self.weights.adapter,
+            adapter: self.adapter(),
             moments: &self.weights.moments,
         };
         let updated = update.apply(accumulated, self.decoder.config())?;
@@ -335,9 +340,14 @@ impl Trainer {
     /// Keeps only `fraction` of the adapter's change since `before`. The optimizer state stays as it
     /// is, because it doesn't depend on the learning rate.
     pub fn scale_update(&mut self, before: &Snapshot, fraction: f32) -> Result<(), TrainError> {
-        let adapter = &self.weights.adapter;
+        let adapter = self.adapter();
         let mut scaled = Vec::new();
-        for (old, new) in before.adapter.parameters().iter().zip(adapter.parameters()) {
+        for (old, new) in before
+            .adapter()
+            .parameters()
+            .iter()
+            .zip(adapter.parameters())
+        {
             let mut values = old.flatten_all()?.to_vec1::<f32>()?;
             let targets = new.flatten_all()?.to_vec1::<f32>()?;
             for (value, target) in values.iter_mut().zip(targets) {
@@ -363,23 +373,22 @@ impl Trainer {
 
     /// Returns the current adapter, for example to sync it to an inference engine.
     pub fn adapter(&self) -> &Adapter {
-        &self.weights.adapter
+        self.weights.adapter()
     }
 
     /// The adapter's file, in PEFT's format.
     pub fn adapter_file(&self) -> Result<Arc<Vec<u8>>, TrainError> {
-        let Snapshot { adapter, file, .. } = &self.weights;
-        if let Some(bytes) = file.get() {
-            return Ok(bytes.clone());
-        }
-        let bytes: Arc<Vec<u8>> = adapter.to_safetensors()?.into();
-        Ok(file.get_or_init(|| bytes).clone())
+        self.lazy_adapter_file().into_bytes()
+    }
+
+    /// Returns the adapter's file without serializing it yet.
+    pub fn lazy_adapter_file(&self) -> AdapterFile {
+        self.weights.file.clone()
     }
 
     /// The SHA-256 of [`Trainer::adapter_file`], which is computed once.
     pub fn adapter_digest(&self) -> Result<Digest, TrainError> {
-        let file = self.adapter_file()?;
-        Ok(*self.weights.digest.get_or_init(|| sha256(&file)))
+        self.weights.file.digest()
     }
 
     /// Returns the current adapter with its file, for [`Trainer::log_probs`].
@@ -388,7 +397,7 @@ impl Trainer {
             role: AdapterRole::Policy,
             adapter: self.adapter().clone(),
             file: self.adapter_file()?,
-            digest: self.weights.digest.get().copied(),
+            digest: self.weights.file.cached_digest(),
         })
     }
 

@@ -1,9 +1,12 @@
 //! Decides when a run needs a checkpoint, and takes a snapshot that another thread can write.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tina_base::save_interval;
-use tina_trainer::OptimizerState;
+use tina_trainer::{AdapterFile, OptimizerState};
 
 use super::LearnerRun;
 use crate::{
@@ -13,8 +16,9 @@ use crate::{
 
 /// A checkpoint that has yet to be written. It doesn't borrow the run, which can train meanwhile.
 pub(crate) struct PendingCheckpoint {
-    /// Its optimizer state is still empty, because serializing that takes time.
+    /// Its adapter and optimizer state are still empty, because serializing them takes time.
     checkpoint: Checkpoint,
+    adapter: AdapterFile,
     optimizer: OptimizerState,
     store: CheckpointStore,
     retention: Retention,
@@ -26,6 +30,7 @@ impl PendingCheckpoint {
     /// Only one checkpoint of a run may be written at a time.
     pub(crate) fn write(mut self) -> Result<Duration, LearnerError> {
         let started = Instant::now();
+        self.checkpoint.adapter = self.adapter.into_bytes()?;
         self.checkpoint.optimizer = self.optimizer.into_safetensors()?;
         self.store.save(&self.checkpoint)?;
 
@@ -69,11 +74,11 @@ impl LearnerRun {
     /// Takes a checkpoint, which the caller must write, unless the current version has one. Version
     /// 0 needs none, unless it came from `lora.init_from`, whose folder may be gone when the run
     /// resumes.
-    pub(crate) fn take_checkpoint(&mut self) -> Result<Option<PendingCheckpoint>, LearnerError> {
+    pub(crate) fn take_checkpoint(&mut self) -> Option<PendingCheckpoint> {
         let train = &self.model.settings.train;
         let from_seed = self.version.step == 0 && train.init_from.is_none();
         if from_seed || self.is_unconfirmed || self.saved.as_ref() == Some(&self.version) {
-            return Ok(None);
+            return None;
         }
 
         let checkpoint = Checkpoint {
@@ -81,15 +86,16 @@ impl LearnerRun {
             version: self.version.clone(),
             parent: self.history.last().cloned(),
             updates: self.trainer.updates(),
-            adapter: self.trainer.adapter_file()?,
+            adapter: Arc::default(),
             optimizer: Vec::new(),
             reference: self.reference.as_ref().map(|one| one.file.clone()),
             result: self.result.clone(),
         };
         self.saved = Some(self.version.clone());
         self.saved_at = Instant::now();
-        Ok(Some(PendingCheckpoint {
+        Some(PendingCheckpoint {
             checkpoint,
+            adapter: self.trainer.lazy_adapter_file(),
             optimizer: self.trainer.optimizer_state(),
             store: self.checkpoints.clone(),
             retention: Retention {
@@ -97,12 +103,12 @@ impl LearnerRun {
                 end_of_sft: train.stages.rl_start_version(),
             },
             recorded_step: self.recorded_step,
-        }))
+        })
     }
 
     /// Takes a checkpoint, and writes it on this thread.
     pub(crate) fn save(&mut self) -> Result<(), LearnerError> {
-        if let Some(pending) = self.take_checkpoint()? {
+        if let Some(pending) = self.take_checkpoint() {
             pending.write()?;
         }
         Ok(())
@@ -174,7 +180,7 @@ mod tests {
         let model = testing::model(testing::settings());
         let mut run = LearnerRun::open(model.clone(), store.clone(), None).unwrap();
         train(&mut run);
-        let pending = run.take_checkpoint().unwrap().unwrap();
+        let pending = run.take_checkpoint().unwrap();
         train(&mut run);
         pending.write().unwrap();
 

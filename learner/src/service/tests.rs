@@ -6,15 +6,15 @@ use tina_config::RunConfig;
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter};
 use tina_net::{adapters::AdapterStore, platform};
 use tina_proto::v1::{
-    BeginStep, Completion, EndStep, FinishReason, LearnerCommand, LearnerHello, LearnerMessage,
-    LearnerReady, LearnerStop, PolicyVersion, SamplingParams, StepResult, TrainingCompletion,
-    TrainingGroup, VersionSpan,
-    adapters_server::AdaptersServer,
+    AdapterChunk, AdapterRequest, BeginStep, Completion, EndStep, FinishReason, LearnerCommand,
+    LearnerHello, LearnerMessage, LearnerReady, LearnerStop, PolicyVersion, PublishReply,
+    SamplingParams, StepResult, TrainingCompletion, TrainingGroup, VersionSpan,
+    adapters_server::{Adapters, AdaptersServer},
     learning_server::{Learning, LearningServer},
 };
 use tokio::{
     net::TcpListener,
-    sync::{mpsc, oneshot},
+    sync::{Mutex, mpsc, oneshot},
     task::JoinHandle,
     time::timeout,
 };
@@ -90,7 +90,19 @@ impl Peer {
         }
     }
 
+    async fn early_result(&mut self) -> StepResult {
+        match self.receive().await {
+            Message::EarlyResult(result) => result,
+            other => panic!("{other:?}"),
+        }
+    }
+
     async fn result(&mut self) -> StepResult {
+        self.early_result().await;
+        self.result_after_upload().await
+    }
+
+    async fn result_after_upload(&mut self) -> StepResult {
         match self.receive().await {
             Message::StepResult(result) => result,
             other => panic!("{other:?}"),
@@ -189,6 +201,7 @@ impl Learning for Service {
 /// A coordinator, a model on disk, and a folder for checkpoints.
 struct Stage {
     adapters: Arc<AdapterStore>,
+    upload_gate: Arc<Mutex<()>>,
     peers: mpsc::UnboundedReceiver<Peer>,
     url: String,
     folder: tempfile::TempDir,
@@ -214,9 +227,14 @@ impl Stage {
         let adapters = Arc::new(AdapterStore::new(1 << 20));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
+        let upload_gate = Arc::default();
+        let gated = GatedAdapters {
+            store: adapters.clone(),
+            gate: Arc::clone(&upload_gate),
+        };
         let server = Server::builder()
             .add_service(LearningServer::new(Service(sender)))
-            .add_service(AdaptersServer::from_arc(adapters.clone()));
+            .add_service(AdaptersServer::new(gated));
         platform::serve(
             server,
             platform::Socket::System(listener),
@@ -227,6 +245,7 @@ impl Stage {
         testing::write_model(&folder.path().join("model"));
         Self {
             adapters,
+            upload_gate,
             peers,
             url,
             folder,
@@ -342,6 +361,68 @@ async fn a_learner_publishes_trains_and_ends_when_told() {
     }))
     .await;
     running.end().await.unwrap();
+}
+
+/// Serves adapters, but accepts no upload while its gate is locked.
+struct GatedAdapters {
+    store: Arc<AdapterStore>,
+    gate: Arc<Mutex<()>>,
+}
+
+#[tonic::async_trait]
+impl Adapters for GatedAdapters {
+    type FetchStream = <AdapterStore as Adapters>::FetchStream;
+
+    async fn fetch(
+        &self,
+        request: Request<AdapterRequest>,
+    ) -> Result<Response<Self::FetchStream>, Status> {
+        self.store.fetch(request).await
+    }
+
+    async fn publish(
+        &self,
+        request: Request<Streaming<AdapterChunk>>,
+    ) -> Result<Response<PublishReply>, Status> {
+        drop(self.gate.lock().await);
+        self.store.publish(request).await
+    }
+}
+
+#[tokio::test]
+async fn a_learner_reports_and_trains_on_while_its_upload_is_held_up() {
+    let mut stage = Stage::new().await;
+    let running = stage.start();
+    let mut peer = stage.peer().await;
+    peer.hello().await;
+    // Without the adapter, the test can't compute the log-probs of the second batch.
+    let mut config = testing::config();
+    config.learner.max_logprob_mismatch = 0.0;
+    let spec = testing::run_spec(stage.folder.path(), config);
+    peer.welcome(&spec, None).await;
+    let mut batch = stage.batch(&peer.ready().await.version.unwrap());
+
+    let gate = stage.upload_gate.lock().await;
+    peer.send_batch(&batch).await;
+    let early = peer.early_result().await;
+    batch.version = early.version.clone().unwrap();
+    assert!(stage.adapters.get(&batch.version.digest).is_none());
+
+    peer.send_batch(&batch).await;
+    loop {
+        match peer.any().await {
+            Message::Heartbeat(beat) if beat.step == 2 && beat.done == beat.total => break,
+            Message::Heartbeat(_) => {}
+            other => panic!("{other:?}"),
+        }
+    }
+
+    drop(gate);
+    assert_eq!(peer.result_after_upload().await.version, early.version);
+    let file = stage.adapters.get(&batch.version.digest).unwrap();
+    assert_eq!(file.len() as u64, early.adapter_bytes);
+    assert_eq!(peer.result().await.version.unwrap().step, 2);
+    running.task.abort();
 }
 
 #[tokio::test]

@@ -309,6 +309,9 @@ pub struct AdapterLoaded {
     /// recomputed afterwards, alongside decoding.
     #[prost(double, tag = "5")]
     pub pause_seconds: f64,
+    /// The worker took the adapter from the learner in its process, so it needs no upload.
+    #[prost(bool, tag = "6")]
+    pub is_shared: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerHeartbeat {
@@ -815,7 +818,7 @@ pub mod rollouts_server {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LearnerMessage {
-    #[prost(oneof = "learner_message::Message", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "learner_message::Message", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub message: ::core::option::Option<learner_message::Message>,
 }
 /// Nested message and enum types in `LearnerMessage`.
@@ -836,6 +839,10 @@ pub mod learner_message {
         BatchRefused(super::BatchRefused),
         #[prost(message, tag = "7")]
         Goodbye(super::Goodbye),
+        /// The result of a step whose adapter is still being uploaded. `step_result` repeats it after the
+        /// upload. The coordinator may ignore this one, or send the next batch at once.
+        #[prost(message, tag = "8")]
+        EarlyResult(super::StepResult),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

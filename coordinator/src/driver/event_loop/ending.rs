@@ -1,16 +1,24 @@
 //! Executes the orders to pause and stop, and the decisions of the stop policy. Then ends the run.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use tina_base::RoundId;
 use tina_run::{EndReason, StopCause, folder::RunFolder, journal::JournalWrite};
 use tina_scheduler::{
     Event, RunProgress, Standstill, StopDecision, StopMessage, StopPolicy, StopTime,
 };
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::{
+    sync::mpsc::UnboundedReceiver,
+    time::{Instant, sleep},
+};
 
 use super::{EventLoop, TaskResult, first_failure};
 use crate::{CoordinatorError, Interruption, RunEvent, RunSummary, services::Order};
+
+/// How long an ending run waits for the adapter of its last step, if that is still being uploaded.
+const UPLOAD_WAIT: Duration = Duration::from_secs(30);
+const UPLOAD_WAIT_IF_INTERRUPTED: Duration = Duration::from_secs(2);
+const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl EventLoop {
     pub(super) fn obey_operator(&mut self, order: Order, address: Option<IpAddr>) {
@@ -109,6 +117,7 @@ impl EventLoop {
         // An operator who is waiting for a reload learns now that it won't happen.
         self.changes.reload = None;
 
+        self.receive_last_adapter().await;
         self.reporter.report_end(reason.clone(), &self.scheduler);
         if self.is_interrupted {
             // Don't wait for the workers and the learner. A resumed run restarts them.
@@ -149,6 +158,34 @@ impl EventLoop {
         }
         flushed?;
         Ok(self.reporter.summary(steps, &counters, folder, reason))
+    }
+
+    /// A step may be recorded before its adapter has arrived. Without this wait, `adapters/latest` would
+    /// be one step behind.
+    async fn receive_last_adapter(&mut self) {
+        let patience = if self.roles.learners.is_empty() {
+            Duration::ZERO
+        } else if self.is_interrupted {
+            UPLOAD_WAIT_IF_INTERRUPTED
+        } else {
+            UPLOAD_WAIT
+        };
+        let deadline = Instant::now() + patience;
+
+        loop {
+            self.policies.save_current(self.reporter.now());
+            let Some(version) = self.policies.awaited() else {
+                return;
+            };
+            if Instant::now() >= deadline {
+                return self.reporter.warn(format!(
+                    "the learner hasn't delivered the adapter of step {}, so adapters/latest is older; \
+                     --resume rebuilds it",
+                    version.step
+                ));
+            }
+            sleep(UPLOAD_CHECK_INTERVAL).await;
+        }
     }
 
     /// Tells the workers and the learner to exit. The command includes the reason, and says whether

@@ -69,13 +69,21 @@ impl EventLoop {
         match command {
             CallerCommand::Train { step } => self.handle(Event::TrainUntil(step)),
             CallerCommand::Evaluate => self.handle(Event::Evaluate),
-            CallerCommand::SaveAdapter => self.report_saved_adapter(),
+            CallerCommand::SaveAdapter => {
+                self.is_save_requested = true;
+                self.save_for_caller();
+            }
             CallerCommand::Stop => self.handle(Event::Stop(StopCause::Script)),
         }
     }
 
-    /// Writes the newest adapter in the background, and tells the caller when that has finished.
-    fn report_saved_adapter(&mut self) {
+    /// Writes the newest adapter in the background, if the caller has asked for it and the learner has
+    /// delivered it. The caller is told when that has finished.
+    pub(super) fn save_for_caller(&mut self) {
+        if !self.is_save_requested || self.policies.awaited().is_some() {
+            return;
+        }
+        self.is_save_requested = false;
         let Some(caller) = self.caller.clone() else {
             return;
         };

@@ -282,6 +282,7 @@ impl EventLoop {
             shared: channels.shared,
             tasks: RoundTasks::default(),
             results: channels.results,
+            is_save_requested: false,
             is_interrupted: false,
         };
 

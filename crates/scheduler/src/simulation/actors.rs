@@ -72,6 +72,14 @@ fn completion(id: SampleId, key: PromptKey, tokens: Vec<u32>, versions: &[Versio
     Completion::new(completion).expect("its parts fit")
 }
 
+pub(super) fn result_of(version: Version) -> v1::StepResult {
+    v1::StepResult {
+        version: Some(version.into()),
+        probe_logprobs: probe(version),
+        ..Default::default()
+    }
+}
+
 impl Simulation {
     pub(super) fn dial(&mut self) -> StreamId {
         let stream = self.next_stream;
@@ -276,6 +284,7 @@ impl Simulation {
                 let loaded = v1::AdapterLoaded {
                     version,
                     probe_logprobs,
+                    is_shared: self.world.is_colocated && index == 0,
                     ..Default::default()
                 };
                 self.report(stream, Event::AdapterLoaded(stream, loaded));
@@ -385,16 +394,11 @@ impl Simulation {
                     panic!("the journal fell behind the checkpoint");
                 }
                 let version = self.learner.held;
-                let result = v1::StepResult {
-                    version: Some(version.into()),
-                    probe_logprobs: probe(version),
-                    ..Default::default()
-                };
                 let ready = v1::LearnerReady {
                     model_digest: MODEL.into(),
                     version: Some(version.into()),
                     probe_logprobs: probe(version),
-                    last_result: (version.step > 0).then_some(result),
+                    last_result: (version.step > 0).then(|| result_of(version)),
                     ..Default::default()
                 };
                 self.report(
@@ -457,6 +461,9 @@ impl Simulation {
     }
 
     pub(super) fn trained(&mut self, process: u64, version: Version) {
+        if self.is_uploading() {
+            return self.later(20, Happening::Trained(process, version));
+        }
         if self.learner.process == process && version.step == self.learner.held.step + 1 {
             self.learner.held = version;
             self.learner.training = false;
@@ -464,12 +471,7 @@ impl Simulation {
                 self.learner.checkpoint = version;
             }
             if let Some(stream) = self.learner.stream {
-                let result = v1::StepResult {
-                    version: Some(version.into()),
-                    probe_logprobs: probe(version),
-                    ..Default::default()
-                };
-                self.report(stream, Event::StepResult(stream, version, Box::new(result)));
+                self.upload(stream, version);
             }
         }
     }

@@ -9,12 +9,14 @@
 //!
 //! The following must hold. The run ends with exactly the versions of a run without faults, so
 //! every group was trained on exactly once, in the fixed order. Nothing is acknowledged before it
-//! is in the journal. No worker samples with an adapter that it doesn't hold. Memory stays bounded.
+//! is in the journal. No worker samples with an adapter that it doesn't hold. Nothing needs an adapter
+//! before it is uploaded. Memory stays bounded.
 
 mod actors;
 mod drains;
 mod environment;
 mod journal;
+mod uploads;
 mod world;
 
 use std::{
@@ -34,6 +36,7 @@ use self::{
     actors::{Kind, SimLearner, SimWorker},
     environment::SimEpisode,
     journal::{Journal, Write},
+    uploads::Uploads,
     world::{Time, World, expected, first_version, key_of, reward_of},
 };
 use super::{
@@ -58,6 +61,7 @@ enum Happening {
     AdapterLoaded(usize, u64, Version),
     Decoded(usize, u64, SampleId),
     Trained(u64, Version),
+    Uploaded(StreamId, Version),
     Tick,
 }
 
@@ -81,6 +85,7 @@ struct Simulation {
     journal: Journal,
     workers: Vec<SimWorker>,
     learner: SimLearner,
+    uploads: Uploads,
     spoiled: BTreeMap<SampleId, u32>,
     episodes: BTreeMap<SampleId, SimEpisode>,
     /// How many times all running episodes were abandoned.
@@ -136,6 +141,7 @@ impl Simulation {
                 held: first_version(),
                 checkpoint: first_version(),
             },
+            uploads: Uploads::default(),
             spoiled: BTreeMap::new(),
             episodes: BTreeMap::new(),
             generation: 0,
@@ -213,6 +219,7 @@ impl Simulation {
 
     /// Passes an event to the scheduler, and carries out its commands.
     fn handle_event(&mut self, event: Event) {
+        self.uploads.observe(&event);
         let mut commands = Vec::new();
         let now = Duration::from_millis(self.now - self.started);
         self.scheduler.handle(now, event, &mut commands);
@@ -260,6 +267,7 @@ impl Simulation {
     }
 
     fn execute(&mut self, command: Command) {
+        self.check_uploads(&command);
         match command {
             Command::Sample(stream, ref assignment) => {
                 let Assignment { group, indices, .. } = assignment;
@@ -332,6 +340,7 @@ impl Simulation {
         self.process += 1;
         self.started = self.now;
         self.writes.clear();
+        self.uploads.restart_coordinator();
         self.give_up_episodes();
         self.journal.restart(&self.world.plan);
         self.scheduler = Scheduler::new(self.world.plan.clone(), self.journal.restored());
@@ -437,6 +446,7 @@ impl Simulation {
                 }
             }
             Happening::Trained(process, version) => self.trained(process, version),
+            Happening::Uploaded(stream, version) => self.uploaded(stream, version),
             Happening::Tick => self.tick(),
         }
     }
@@ -463,7 +473,7 @@ impl Simulation {
 
 /// Runs and checks the simulation with the given seed. `TINA_SIMULATION_SEED=n` runs only the
 /// simulation with seed n.
-fn check(seed: u64) {
+fn check(seed: u64) -> Uploads {
     let sim = Simulation::new(seed).run();
     let (plan, versions) = (&sim.world.plan, &sim.journal.versions);
     assert_eq!(versions.len() as u64, plan.steps + 1);
@@ -492,6 +502,7 @@ fn check(seed: u64) {
             );
         }
     }
+    sim.uploads
 }
 
 /// `TINA_SIMULATION_SEEDS` sets the number of random simulations, which is 100 by default, and
@@ -500,7 +511,8 @@ fn check(seed: u64) {
 fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     if let Some(seed) = number("TINA_SIMULATION_SEED") {
-        return check(seed);
+        check(seed);
+        return;
     }
     // With this seed, the coordinator dies after sending a batch but before recording the preceding
     // evaluation.
@@ -525,4 +537,12 @@ fn any_order_of_faults_ends_as_a_run_without_faults_would() {
             std::panic::resume_unwind(panic);
         }
     }
+}
+
+#[test]
+fn some_simulations_record_a_step_early_and_then_lose_its_upload() {
+    let colocated = (0..300).filter(|seed| seed % 11 == 1);
+    let uploads: Vec<Uploads> = colocated.map(check).collect();
+    assert!(uploads.iter().any(|one| one.early_steps > 0));
+    assert!(uploads.iter().any(|one| one.lost > 0));
 }

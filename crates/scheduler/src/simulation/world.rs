@@ -35,6 +35,8 @@ pub(super) struct World {
     pub(super) hostile: bool,
     /// Whether an operator drains workers.
     pub(super) drains: bool,
+    /// Whether the first worker is in the learner's process, and uploads take time.
+    pub(super) is_colocated: bool,
 }
 
 fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
@@ -147,7 +149,12 @@ impl World {
             nondeterministic: seed % 8 == 7,
             hostile,
             drains: seed % 10 >= 6,
+            is_colocated: matches!(seed % 11, 1..=4),
         };
+        if matches!(seed % 11, 1..=3) {
+            world.workers = world.workers.min(seed as usize % 11).min(2);
+            world.plan.max_staleness = 0;
+        }
         let plan = &mut world.plan;
         plan.scores_whole_rounds = seed % 7 < 3 && plan.max_resamples == 0 && !plan.episodes;
         world

@@ -4,6 +4,7 @@ use tina_gpu_emulator::{copied_to_host, fail_allocation, with_gpu};
 use tina_model::{Decoder, Device, DeviceName, Distribution, LoadOptions, MapWeights};
 
 use super::*;
+use crate::{Loss, Trainer, TrainerOptions, TrainingSequence};
 
 const ADAMW: AdamW = AdamW {
     lr: 1e-2,
@@ -168,5 +169,35 @@ fn the_host_takes_over_a_step_that_lacks_memory() -> Result<(), String> {
             second.assert_equals(&expected);
             assert!(second.step(&decoder, 1.0).is_on_gpu());
         }
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_step_without_a_gradient_leaves_the_moments_on_the_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let decoder = Arc::new(decoder("phi3"));
+        let adapter = Adapter::random(4, decoder.config(), 3).unwrap();
+        let train = |offload_optimizer| {
+            let options = TrainerOptions {
+                offload_optimizer,
+                ..TrainerOptions::default()
+            };
+            let mut trainer = Trainer::new(decoder.clone(), adapter.clone(), options).unwrap();
+            let mut copied = 0;
+            for batch in [vec![TrainingSequence::new([1, 2], [3, 4])], Vec::new()] {
+                let before = copied_to_host().unwrap();
+                trainer
+                    .forward_backward(&batch, &Loss::CROSS_ENTROPY)
+                    .unwrap();
+                trainer.step(Optimizer::AdamW(ADAMW)).unwrap();
+                copied = copied_to_host().unwrap() - before;
+            }
+            (trainer.save().unwrap(), copied)
+        };
+
+        let (saved, copied) = train(false);
+        assert!(saved == train(true).0);
+        assert!(copied < 2 * 4 * adapter.parameter_count(), "{copied}");
     })
 }
