@@ -14,6 +14,11 @@ use crate::{
     gpu_sampling_bytes,
 };
 
+/// Whether AdamW for an adapter with this many parameters runs on a GPU of `total` bytes.
+pub fn has_room_for_optimizer(parameters: usize, total: usize) -> bool {
+    optimizer_bytes(parameters, total) > 0
+}
+
 /// The driver's overhead per process in bytes, for the CUDA context, the kernels and cuBLASLt. This
 /// is a guess that has not been measured on a GPU.
 pub const CONTEXT: usize = 450_000_000;

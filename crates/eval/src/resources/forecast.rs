@@ -80,7 +80,7 @@ impl GpuForecast {
                 flops: EFFICIENCY * peak.flops,
             },
         };
-        let host = HostWork::new(run, cluster, completions * lengths.mean);
+        let host = HostWork::new(run, cluster, total, completions * lengths.mean);
 
         let decoder = Roofline {
             speed: GpuSpeed {
@@ -247,6 +247,28 @@ mod tests {
             let ratio = 1e3 * forecast.sampling / forecast.passes / published;
             assert!((1.0..1.3).contains(&ratio), "{gpu}: {ratio}");
         }
+    }
+
+    #[test]
+    fn the_host_is_charged_only_for_the_work_that_a_step_waits_for() {
+        let host = |gigabytes: usize, keys: &[&str]| {
+            let kind: GpuKind = "h100".parse().unwrap();
+            let estimate = paper(keys).forecast(gigabytes * 1_000_000_000, kind.speed.unwrap());
+            estimate.unwrap().unwrap().host
+        };
+        let on_gpu = host(80, &[]);
+        let on_host = host(80, &["learner.optimizer=muon"]);
+        assert!(
+            (0.3..0.5).contains(&(on_host - on_gpu)),
+            "{on_gpu} {on_host}"
+        );
+        assert_eq!(host(16, &[]), on_host);
+
+        let with_upload = host(80, &["algorithm.max_staleness=1"]);
+        assert!(
+            (0.4..0.6).contains(&(with_upload - on_gpu)),
+            "{with_upload}"
+        );
     }
 
     #[test]
