@@ -50,6 +50,7 @@ impl LearnerRun {
 
         let current = self.model.clone();
         self.use_model(with_recorded_settings(&current, recorded))?;
+        self.lower_micro_batch_size(&current);
         let result = self.step(batch, progress);
         self.use_model(current)?;
         // The step has sized the memory for activations by the recorded settings.
@@ -62,6 +63,18 @@ impl LearnerRun {
             probe_logprobs: self.probe_logprobs.clone(),
             ..result?
         })
+    }
+
+    /// Takes the user's smaller micro-batch size if the recorded one doesn't fit here. That changes the
+    /// adapter by rounding, so it is the last resort.
+    fn lower_micro_batch_size(&mut self, current: &LearnerModel) {
+        if let Some(limit) = current.settings.train.learner.micro_batch_tokens
+            && self.model.pass_tokens() > limit as usize
+            && !self.largest_pass_fits()
+        {
+            self.model.settings.train.learner.micro_batch_tokens = Some(limit);
+            self.trainer.options.pass_tokens = self.model.pass_tokens();
+        }
     }
 
     fn use_model(&mut self, model: LearnerModel) -> Result<(), LearnerError> {
@@ -93,11 +106,5 @@ fn with_recorded_settings(current: &LearnerModel, settings: RecordedSettings) ->
         model.teacher = None;
     }
     model.settings.train = recorded;
-    // The user may have lowered the micro-batch size because the recorded one doesn't fit here.
-    if let Some(limit) = own.learner.micro_batch_tokens
-        && model.pass_tokens() > limit as usize
-    {
-        model.settings.train.learner.micro_batch_tokens = Some(limit);
-    }
     model
 }

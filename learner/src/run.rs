@@ -246,6 +246,12 @@ impl LearnerRun {
         (memory, step_limit(decoder, train.memory))
     }
 
+    /// Whether the largest micro-batch stays within the memory limit, with full activation checkpointing.
+    pub(crate) fn largest_pass_fits(&self) -> bool {
+        let (memory, limit) = self.step_memory(&self.largest_pass());
+        limit.is_some_and(|limit| memory.peak(0) <= limit)
+    }
+
     fn log_memory(&self) {
         let (memory, limit) = self.step_memory(&self.largest_pass());
         let layers_kept = memory.layers_kept(limit);

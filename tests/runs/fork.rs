@@ -302,12 +302,22 @@ fn a_subsampled_kl_term_is_the_same_with_two_ranks_and_in_a_replay() {
     assert_eq!(digests(&bench, "b"), digests(&bench, "a"));
 }
 
-/// Smaller micro-batches change the gradient by rounding, as another processor would.
+#[test]
+fn a_replay_keeps_its_recorded_micro_batches_if_they_fit() {
+    let bench = Bench::new();
+    train(&bench, "a", FEW_CHECKPOINTS);
+    train(&bench, "b", "--from a@4 --set learner.micro_batch_tokens=1");
+    assert_eq!(digests(&bench, "b")[..4], digests(&bench, "a")[..4]);
+}
+
+/// Without memory for the recorded micro-batches, smaller ones change the gradient by rounding, as
+/// another processor would.
 #[test]
 fn a_step_that_is_rebuilt_with_other_rounding_keeps_all_inherited_steps() {
     let bench = Bench::new();
     train(&bench, "a", FEW_CHECKPOINTS);
-    let ended = up(&bench, "b", "--from a@4 --set learner.micro_batch_tokens=1");
+    let cramped = "--set learner.micro_batch_tokens=1 --set learner.memory_mb=1";
+    let ended = up(&bench, "b", &format!("--from a@4 {cramped}"));
     assert_eq!(ended.summary()["steps"], 6);
     assert!(
         ended.stdout.contains("replaying step 4 gave"),
