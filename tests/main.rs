@@ -9,7 +9,6 @@
 
 mod cluster;
 mod commands;
-mod compatibility;
 mod data;
 mod faults;
 mod fixtures;

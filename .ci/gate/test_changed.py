@@ -61,7 +61,7 @@ def test_the_lock_file_affects_everything(workspace: Workspace) -> None:
         ("tests/runs/deleted.rs", "runs::"),
         ("tests/tinker/mod.rs", "tinker::"),
         ("tests/faults/simulation/world.rs", "faults::simulation::"),
-        ("tests/compatibility/added/config.txt", "compatibility::"),
+        ("tests/tinker/api.txt", "tinker::"),
         ("tests/fixtures/bench.rs", ALL_TESTS),
     ],
 )

@@ -4,10 +4,7 @@ use std::{fs, os::unix::fs::symlink};
 
 use serde_json::json;
 
-use crate::{
-    compatibility::server::Server,
-    fixtures::{Bench, Ended, tina},
-};
+use crate::fixtures::{Bench, Ended, Server, tina};
 
 const TRAIN: &str = "train run.toml --set run.name=r --set run.steps=3 --set run.keep_every=1 \
     --set algorithm.prompts_per_step=3 --set cluster.dashboard_port=0";
@@ -182,7 +179,7 @@ fn a_worker_and_a_learner_find_a_run_by_its_name() {
 #[test]
 fn the_server_s_default_is_the_named_adapter() {
     let bench = trained();
-    let server = Server::start(&bench, &["serve", "r@1", "--listen", "127.0.0.1:0"]);
+    let server = Server::start(&bench, &["serve", "r@1"]);
     let mut request = json!({"prompt": "say 1", "max_tokens": 1});
     assert_eq!(
         server.post("/v1/completions", &request).json()["model"],
@@ -203,7 +200,7 @@ fn the_server_and_its_chat_start_with_the_same_adapter() {
         ("r@latest", "latest", "latest"),
         ("r@1", "step-1", "1"),
     ] {
-        let server = Server::start(&bench, &["serve", run, "--listen", "127.0.0.1:0"]);
+        let server = Server::start(&bench, &["serve", run]);
         let request = json!({"prompt": "say 1", "max_tokens": 1});
         assert_eq!(
             server.post("/v1/completions", &request).json()["model"],

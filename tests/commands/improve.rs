@@ -13,10 +13,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{
-    compatibility::server::Server,
-    fixtures::{Bench, Ended, tina},
-};
+use crate::fixtures::{Bench, Ended, Server, tina};
 
 /// Returns a run whose model is fine-tuned to answer every prompt with `a`.
 fn trained() -> Bench {
@@ -46,10 +43,6 @@ fn up(bench: &Bench, more: &[&str]) -> Ended {
     ];
     let sets = sets.map(|set| ["--set", set]).concat();
     bench.up("run", &[&sets, more].concat()).finish()
-}
-
-fn serve(bench: &Bench, command: &[&str]) -> Server {
-    Server::start(bench, &[command, &["--listen", "127.0.0.1:0"]].concat())
 }
 
 /// Sends a question and returns the response's id and text. `api` is the API's path prefix.
@@ -97,7 +90,7 @@ fn a_served_model_is_trained_on_a_correction_and_can_undo_it() {
         (&["serve", "runs/run"], "/v1"),
         (&["show", "runs"], "/runs/run/v1"),
     ] {
-        let server = serve(&bench, command);
+        let server = Server::start(&bench, command);
         let (id, first) = ask(&server, api, OTHER);
         assert_ne!(first, "b");
         let post = |route: &str, body: Value| server.post(&format!("{api}/{route}"), &body);
@@ -137,7 +130,7 @@ fn a_served_model_is_trained_on_a_correction_and_can_undo_it() {
 #[test]
 fn feedback_is_checked_and_outlasts_a_restart_if_conversations_are_kept() {
     let bench = trained();
-    let server = serve(&bench, &["serve", "runs/run", "--keep-conversations"]);
+    let server = Server::start(&bench, &["serve", "runs/run", "--keep-conversations"]);
     let turns = json!([
         {"role": "user", "content": "say 1"}, {"role": "assistant", "content": "a"}, {"role": "user", "content": "again"},
     ]);
@@ -146,7 +139,7 @@ fn feedback_is_checked_and_outlasts_a_restart_if_conversations_are_kept() {
         .json();
     let id = &answer["id"];
     drop(server);
-    let server = serve(&bench, &["serve", "runs/run"]);
+    let server = Server::start(&bench, &["serve", "runs/run"]);
     for (body, status, word) in [
         (
             json!({"id": "chatcmpl-1-1", "reward": 1}),
@@ -245,7 +238,7 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
 #[test]
 fn an_answer_that_was_rated_as_wrong_goes_away() {
     let bench = trained();
-    let server = serve(&bench, &["serve", "runs/run"]);
+    let server = Server::start(&bench, &["serve", "runs/run"]);
     let (id, first) = ask(&server, "/v1", OTHER);
     assert_eq!(
         server

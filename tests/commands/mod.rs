@@ -13,4 +13,5 @@ mod rescore;
 mod reward;
 mod rollouts;
 mod sequences;
+mod serve;
 mod sweep;

@@ -7,5 +7,6 @@ mod failures;
 mod graded;
 mod judge;
 mod programs;
+mod protocol;
 mod python;
 mod python_files;

@@ -1,11 +1,8 @@
 //! Tests the Tinker API on a tiny model by replaying requests recorded from SDK version 0.38.0.
 
-use std::{
-    collections::HashMap,
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-};
+mod api;
+
+use std::{collections::HashMap, fs};
 
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -24,23 +21,8 @@ fn start(bench: &Bench, device: &str) -> Server {
 impl Server {
     /// Sends a request and returns the status and the body.
     fn call(&self, method: &str, path: &str, kind: &str, body: &[u8]) -> (u16, Vec<u8>) {
-        let mut stream = TcpStream::connect(&self.address).unwrap();
-        // HTTP/1.0 avoids chunked encoding, so the body can be read until the connection closes.
-        let head = format!(
-            "{method} {path} HTTP/1.0\r\nHost: {}\r\nX-API-Key: tml-local\r\nContent-Type: {kind}\r\n\
-             Content-Length: {}\r\n\r\n",
-            self.address,
-            body.len()
-        );
-        stream.write_all(&[head.as_bytes(), body].concat()).unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).unwrap();
-        let end = answer
-            .windows(4)
-            .position(|four| four == b"\r\n\r\n")
-            .unwrap();
-        let status = String::from_utf8_lossy(&answer[9..12]).parse().unwrap();
-        (status, answer[end + 4..].to_vec())
+        let answer = self.request(method, path, kind, body);
+        (answer.status, answer.body)
     }
 
     /// Posts JSON to a route of the API. Returns the status and the body.

@@ -7,8 +7,7 @@ use crate::{
 
 /// A Rust type that can be read from the value of a config key.
 pub trait FromNode: Sized {
-    /// Describes the type for the documentation of config keys. The snapshots in
-    /// `tests/compatibility` contain this wording.
+    /// Describes the type for the documentation of config keys.
     fn kind() -> String;
 
     /// Shows the beginning of an inline table, if the value is a table.

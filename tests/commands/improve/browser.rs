@@ -10,8 +10,8 @@ use std::{fs, process::Command, time::Duration};
 use serde_json::json;
 
 use self::chromium::Browser;
-use super::{ask, serve};
-use crate::fixtures::Bench;
+use super::ask;
+use crate::fixtures::{Bench, Server};
 
 const THINGS: [&str; 8] = [
     "lamp", "router", "kettle", "camera", "monitor", "speaker", "heater", "scanner",
@@ -139,7 +139,7 @@ fn twelve_corrections_and_a_click_teach_a_new_department() {
         &bench,
         std::env::var("TINA_SEED").map_or(1, |seed| seed.parse().unwrap()),
     );
-    let server = serve(&bench, &["show", "runs"]);
+    let server = Server::start(&bench, &["show", "runs"]);
     let known = || {
         UNSEEN
             .iter()

@@ -9,8 +9,8 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{OTHER, ask, improve, serve, trained, up, write_corrections};
-use crate::{compatibility::server::Server, fixtures::tina};
+use super::{OTHER, ask, improve, trained, up, write_corrections};
+use crate::fixtures::{Server, tina};
 
 fn listed(server: &Server) -> Vec<Value> {
     let data = server.post("/v1/feedback/list", &json!({})).json()["data"].take();
@@ -25,7 +25,7 @@ fn dashboard(server: &Server) -> Value {
 #[test]
 fn feedback_that_could_not_be_trained_on_is_refused_when_it_arrives() {
     let bench = trained();
-    let server = serve(&bench, &["serve", "runs/run"]);
+    let server = Server::start(&bench, &["serve", "runs/run"]);
     let (id, _) = ask(&server, "/v1", OTHER);
     let config = fs::read(bench.path("model/config.json")).unwrap();
     let config: Value = serde_json::from_slice(&config).unwrap();
@@ -59,7 +59,7 @@ fn corrections_are_counted_listed_and_deleted_without_those_that_were_replaced()
     let bytes: Vec<u8> = units.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let file = bench.path("runs/run/corrections.jsonl");
     fs::write(&file, bytes).unwrap();
-    let server = serve(&bench, &["serve", "runs/run"]);
+    let server = Server::start(&bench, &["serve", "runs/run"]);
     let (id, _) = ask(&server, "/v1", OTHER);
     for answer in ["c", "b"] {
         let saved = server.post("/v1/feedback", &json!({"id": id, "answer": answer}));
@@ -95,7 +95,7 @@ fn corrections_are_counted_listed_and_deleted_without_those_that_were_replaced()
 #[test]
 fn a_running_improvement_shows_its_progress_and_is_named_to_other_commands() {
     let bench = trained();
-    let server = serve(&bench, &["serve", "runs/run"]);
+    let server = Server::start(&bench, &["serve", "runs/run"]);
     // No answer satisfies both rows, so training goes on until it is killed.
     let rows = [
         json!({"question": OTHER, "answer": "b"}),

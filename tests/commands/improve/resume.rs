@@ -4,8 +4,8 @@ use std::{fs, process::Command};
 
 use serde_json::json;
 
-use super::{OTHER, ask, improve, links, serve, train, trained, up, write_corrections};
-use crate::fixtures::{Bench, tina};
+use super::{OTHER, ask, improve, links, train, trained, up, write_corrections};
+use crate::fixtures::{Bench, Server, tina};
 
 fn status(bench: &Bench) -> String {
     let mut command = tina();
@@ -55,7 +55,7 @@ fn teach(bench: &Bench, answer: &str) {
 fn a_server_follows_a_run_that_is_overwritten() {
     let bench = trained();
     teach(&bench, "b");
-    let server = serve(&bench, &["serve", "runs/run"]);
+    let server = Server::start(&bench, &["serve", "runs/run"]);
     assert_eq!(ask(&server, "/v1", OTHER).1, "b");
     up(&bench, &["--overwrite"]).summary();
     teach(&bench, "c");

@@ -7,10 +7,7 @@ use tina_base::RoundId;
 use tina_run::journal::JournalReader;
 
 use super::reference::Reference;
-use crate::{
-    compatibility::server::Server,
-    fixtures::{Bench, Ended},
-};
+use crate::fixtures::{Bench, Ended, Server};
 
 const QUESTION: &str = "say 99";
 const WEIGHT_SEEDS: [u64; 2] = [7, 8];
@@ -403,14 +400,13 @@ impl World {
         let can_load = run.is_some_and(|run| run.inputs.weights == self.on_disk.weights);
         if !self.servers.contains_key(name) {
             let folder = format!("runs/{name}");
-            let arguments = ["serve", &folder, "--listen", "127.0.0.1:0"];
             if !can_load {
                 // The address is invalid, so that a server that wrongly loads the run still exits.
                 self.with_weights(name, &format!("serve {folder} --listen nowhere"));
                 return;
             }
             self.servers
-                .insert(name, Server::start(&self.bench, &arguments));
+                .insert(name, Server::start(&self.bench, &["serve", &folder]));
         }
         let request = json!({
             "model": "latest",

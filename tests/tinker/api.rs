@@ -1,5 +1,5 @@
-//! Checks that the Tinker API of `tina tinker` stays compatible, by recording its responses during
-//! a short training loop.
+//! Checks that the responses of a short training loop have the routes and fields that `api.txt` lists,
+//! which Tinker's SDK reads.
 
 use prost::{
     Message as _,
@@ -9,16 +9,15 @@ use prost::{
 use serde_json::{Value, json};
 use tina_tinker::wire::ForwardBackwardRequest;
 
-use super::{interface::Interface, server::Server};
-use crate::fixtures::Bench;
+use crate::fixtures::{Bench, Server, api::SeenApi};
 
 /// Requests that were recorded from the Tinker SDK.
-const RECORDED: &str = include_str!("../tinker/train_and_sample.jsonl");
+const RECORDED: &str = include_str!("train_and_sample.jsonl");
 
 /// A Tinker API client that records the routes and fields of the responses it receives.
 struct Client {
     server: Server,
-    api: Interface,
+    api: SeenApi,
     /// The session's random name.
     session: String,
 }
@@ -40,7 +39,7 @@ impl Client {
             "" => path,
             session => path.replace(session, "SESSION"),
         };
-        answer.add_to(&mut self.api, &format!("{method} {route}"));
+        self.api.add_answer(&format!("{method} {route}"), &answer);
         answer.json()
     }
 
@@ -54,11 +53,10 @@ impl Client {
         let body = json!({"request_id": promise["request_id"]});
         let result = self.server.post("/api/v1/retrieve_future", &body);
         let name = format!("the result of {path}");
-        result.add_to(&mut self.api, &name);
+        self.api.add_answer(&name, &result);
         if !result.is_json() {
             for number in numbers(&result.body) {
-                self.api
-                    .add(format!("protobuf field `{name}: {number}`"), "");
+                self.api.add(format!("protobuf field `{name}: {number}`"));
             }
         }
     }
@@ -92,19 +90,11 @@ fn forward_backward(model: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_tinker_api_stays() {
+fn responses_have_the_fields_that_the_sdk_reads() {
     let bench = Bench::new();
-    let arguments = [
-        "tinker",
-        "model",
-        "--name",
-        "stand/in",
-        "--listen",
-        "127.0.0.1:0",
-    ];
     let mut client = Client {
-        server: Server::start(&bench, &arguments),
-        api: Interface::default(),
+        server: super::start(&bench, "cpu"),
+        api: SeenApi::default(),
         session: String::new(),
     };
     client.json("GET", "healthz", &Value::Null);
@@ -119,7 +109,7 @@ fn the_tinker_api_stays() {
     manage(&mut client, &id);
     client.json("POST", "session_heartbeat", &json!({"session_id": id}));
     client.json("POST", &format!("sessions/{id}/finish"), &json!({}));
-    client.api.check("tinker");
+    client.api.assert_has(include_str!("api.txt"));
 }
 
 fn train(client: &mut Client, session: &str) {
@@ -207,6 +197,8 @@ fn manage(client: &mut Client, session: &str) {
     let file = client
         .server
         .request("GET", &format!("/api/{path}"), "", &[]);
-    file.add_to(&mut client.api, "GET the address of a checkpoint's file");
+    client
+        .api
+        .add_answer("GET the address of a checkpoint's file", &file);
     client.json("DELETE", &checkpoint, &Value::Null);
 }

@@ -1,18 +1,18 @@
-//! Checks that the OpenAI API of `tina serve` stays compatible, both in its responses and in the
-//! request parameters that it supports.
+//! Checks that `tina serve` has the routes, parameters and fields of OpenAI's and vLLM's APIs that
+//! `serve/api.txt` lists.
 
 use serde_json::{Value, json};
 
-use super::{interface::Interface, server::Server};
-use crate::fixtures::Bench;
+use crate::fixtures::{Bench, Server, api::SeenApi};
 
 #[test]
-fn the_openai_api_stays() {
+fn responses_have_the_fields_that_openai_clients_read() {
     let bench = Bench::new();
-    let server = Server::start(&bench, &["serve", "model", "--listen", "127.0.0.1:0"]);
-    let mut api = Interface::default();
+    let server = Server::start(&bench, &["serve", "model"]);
+    let mut api = SeenApi::default();
     for path in ["/health", "/v1/models", "/tokenizer_info"] {
-        server.add_get(&mut api, path);
+        let answer = server.request("GET", path, "", &[]);
+        api.add_answer(&format!("GET {path}"), &answer);
     }
     let messages = json!([{"role": "user", "content": "say 1"}]);
     let usage = json!({"include_usage": true});
@@ -52,12 +52,12 @@ fn the_openai_api_stays() {
     ] {
         add_request(&mut api, &server, path, &body);
     }
-    api.check("openai");
+    api.assert_has(include_str!("serve/api.txt"));
 }
 
 /// Posts `body` to `path`. Records the route, the fields of its response, and the parameters in
 /// `body` that the server supports.
-fn add_request(api: &mut Interface, server: &Server, path: &str, body: &Value) {
+fn add_request(api: &mut SeenApi, server: &Server, path: &str, body: &Value) {
     let answer = server.post(path, body);
     assert_eq!(answer.status, 200, "{}", answer.text());
     if body["stream"] == true {
@@ -68,7 +68,7 @@ fn add_request(api: &mut Interface, server: &Server, path: &str, body: &Value) {
             api.add_fields(&format!("POST {path} as a stream"), &event);
         }
     } else {
-        answer.add_to(api, &format!("POST {path}"));
+        api.add_answer(&format!("POST {path}"), &answer);
     }
     for (name, value) in body.as_object().unwrap() {
         // The server ignores unknown parameters, so a parameter counts as supported if a value of
@@ -81,7 +81,7 @@ fn add_request(api: &mut Interface, server: &Server, path: &str, body: &Value) {
         };
         let refused = server.post(path, &wrong);
         if refused.status == 400 && refused.json()["error"]["param"] == name.as_str() {
-            api.add(format!("parameter `POST {path}: {name}`"), "");
+            api.add(format!("parameter `POST {path}: {name}`"));
             api.add_fields("an error", &refused.json());
         }
     }
