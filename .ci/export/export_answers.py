@@ -237,7 +237,7 @@ class Comparison:
                 self.failures.append(line)
 
     def export(self, to: str, *options: str) -> None:
-        tina("export", self.case, "--adapter", "latest", "--force", "--to", to, *options)
+        tina("export", self.case, "--adapter", "latest", "--overwrite", "--out", to, *options)
 
     def check_card(self, program: str, printed: str, expected: str) -> None:
         """Checks what the card's own example printed."""
@@ -256,7 +256,7 @@ class Comparison:
         self.check_card("transformers", printed, expected)
         self.compare("transformers", Generator(names["model"], names["tokenizer"]).answer)
         self.export("adapter", "--format", "peft")
-        tina("export", self.case, "--adapter", "base", "--force", "--to", "base")
+        tina("export", self.case, "--adapter", "base", "--overwrite", "--out", "base")
         self.check_card("PEFT", run_python_of_card("adapter")[0], expected)
         return expected
 

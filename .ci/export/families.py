@@ -236,8 +236,8 @@ def check(family: str, folder: pathlib.Path, tokenizer: pathlib.Path) -> None:
     found = ours("--model", str(base), "--adapter", str(folder / "adapter"))
     apart(f"{family}, PEFT", found, theirs(adapted), 1e-4)
 
-    export = ["export", str(folder / "adapter"), "--model", str(base), "--dtype", "f32", "--to"]
-    tina(*export[:4], "--format", "peft", "--to", str(folder / "again"))
+    export = ["export", str(folder / "adapter"), "--model", str(base), "--dtype", "f32", "--out"]
+    tina(*export[:4], "--format", "peft", "--out", str(folder / "again"))
     again = PeftModel.from_pretrained(random_model(family), folder / "again").eval()
     apart(f"{family}, PEFT again", found, theirs(again), 1e-4)
 

@@ -60,7 +60,7 @@ def llama_options(experiment: Experiment, settings: dict[str, object]) -> list[s
     experiment.train("../deploy/quickstart.toml", "export", smallest | settings)
     ggufs = {dtype: str(experiment.folder / f"{dtype.upper()}.gguf") for dtype in LLAMA_DTYPES}
     for dtype, gguf in ggufs.items():
-        experiment.timed("export", "runs/export", "--adapter", "base", "--to", gguf, "--dtype", dtype, "--force")
+        experiment.timed("export", "runs/export", "--adapter", "base", "--out", gguf, "--dtype", dtype, "--overwrite")
     return ["--llama", str(experiment.llama), "--gguf", ",".join(ggufs.values())]
 
 

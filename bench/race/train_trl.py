@@ -63,7 +63,7 @@ def score(prompts: list[str], completions: list[str], gold: list[str], **_: Any)
     """The rewards that Tina gives. TRL calls this with more arguments."""
     # Without the prompt, a completion that repeats all labels of the instruction would count as right.
     lines = [
-        json.dumps({"prompt": prompt, "completion": text, "gold": answer})
+        json.dumps({"prompt": prompt, "completion": text, "reference": answer})
         for prompt, text, answer in zip(prompts, completions, gold, strict=True)
     ]
     command = [args.tina, "reward", str(args.run / "config.toml")]

@@ -14,7 +14,6 @@ use tina_reward::{CommaStyle, ReferenceAnswer};
 use crate::Failure;
 
 const REFERENCE: &str = "reference";
-const OLDER_REFERENCE: &str = "gold";
 
 /// Opens a file, or standard input if `path` is `None`, and decodes it to UTF-8.
 pub(crate) fn open(path: Option<&Path>) -> Result<Text, Failure> {
@@ -63,7 +62,7 @@ impl Line {
 
     /// Gives a line of `tina run rollouts` the names of `tina reward`. Other lines are unchanged.
     pub(crate) fn accept_rollout(mut self) -> Self {
-        let [Some(step), Some(group), Some(reference), Some(tokens)] =
+        let [Some(step), Some(group), Some(_), Some(tokens)] =
             ["step", "group", "reference", "completion_ids"].map(|name| self.get(name).cloned())
         else {
             return self;
@@ -71,8 +70,6 @@ impl Line {
         // Groups are numbered within their step.
         self.0
             .insert("group".to_owned(), format!("{step}/{group}").into());
-        // Reward programs get the line as their row, and may read the older name.
-        self.0.entry(OLDER_REFERENCE).or_insert(reference);
         self.0.entry("tokens").or_insert(tokens);
         self
     }
@@ -112,25 +109,17 @@ impl Line {
     /// Whether the line gives a reference answer. A line is also a dataset row, whose `reference` may be
     /// something else.
     pub(crate) fn has_reference(&self) -> bool {
-        self.get(OLDER_REFERENCE).is_some() || self.reference_in(REFERENCE).is_ok()
+        self.reference().is_ok()
     }
 
-    /// Reads the reference answer, under either name. A list means that any of its items is correct.
+    /// Reads the reference answer. A list means that any of its items is correct.
     pub(crate) fn reference(&self) -> Result<ReferenceAnswer, LineError> {
-        // A line that has the older name may use the newer one for something else.
-        if self.get(OLDER_REFERENCE).is_some() {
-            return self.reference_in(OLDER_REFERENCE);
-        }
-        self.reference_in(REFERENCE)
-    }
-
-    fn reference_in(&self, name: &str) -> Result<ReferenceAnswer, LineError> {
-        let answers = match self.0.get(name) {
+        let answers = match self.0.get(REFERENCE) {
             Some(Value::String(text)) => return Ok(ReferenceAnswer::read(text)),
             value => value.and_then(answers),
         };
         let wanted = "the reference answer as text or a number, or a list of them";
-        let answers = answers.ok_or_else(|| self.wrong(name, wanted))?;
+        let answers = answers.ok_or_else(|| self.wrong(REFERENCE, wanted))?;
         Ok(ReferenceAnswer::any_of(&answers, CommaStyle::Unknown))
     }
 

@@ -27,9 +27,6 @@ pub(crate) struct PolicyArgs {
     /// Adapter of the run, as in RUN@NAME; or, in place of RUN, the folder of an adapter in PEFT's format
     #[arg(long, value_name = "NAME|DIR")]
     adapter: Option<PathBuf>,
-    /// The older spelling of the first argument
-    #[arg(long, value_name = "RUN", hide = true)]
-    run: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) compute: Compute,
 }
@@ -45,9 +42,6 @@ impl PolicyArgs {
     /// Whether the first positional argument is RUN. It is a prompt or an input file if flags already
     /// select a model, unless it is unmistakably a run.
     pub(crate) fn takes_as_run(&self, first: &Path) -> bool {
-        if self.run.is_some() {
-            return false;
-        }
         let needs_run = match &self.adapter {
             Some(adapter) => {
                 self.adapter_name().is_some() && !adapter.join(ADAPTER_CONFIG).exists()
@@ -79,12 +73,9 @@ impl PolicyArgs {
     }
 
     fn subject(&self, run: Option<&Path>) -> Result<Subject, Failure> {
-        let Some(argument) = run.or(self.run.as_deref()) else {
+        let Some(argument) = run else {
             return self.subject_of_flags();
         };
-        if run.is_some() && self.run.is_some() {
-            return Err(UsageError("the run is given twice; omit --run".to_owned()).into());
-        }
         let adapter = self
             .adapter
             .as_ref()
@@ -95,7 +86,7 @@ impl PolicyArgs {
             ))
         })?;
         let reference = arguments::reference(argument, adapter)?;
-        if self.run.is_some() || Run::exists(&reference.path) {
+        if Run::exists(&reference.path) {
             return Ok(Subject::Run(reference));
         }
 

@@ -138,7 +138,7 @@ fn examples_that_were_trained_on_or_selected_the_adapter_are_named() {
 
     let mut export = tina();
     export.current_dir(bench.path(""));
-    export.args("export runs/seen --adapter best --format peft --to exported".split(' '));
+    export.args("export runs/seen --adapter best --format peft --out exported".split(' '));
     assert!(export.status().unwrap().success());
     let card = fs::read_to_string(bench.path("exported/README.md")).unwrap();
     assert!(card.contains("was selected among 2"), "{card}");
@@ -172,7 +172,7 @@ fn a_reward_program_that_fails_or_changes_qualifies_the_figures() {
         "runs/outage",
         "--format",
         "peft",
-        "--to",
+        "--out",
         "exported",
     ]);
     assert!(export.status().unwrap().success());
@@ -192,7 +192,7 @@ fn a_reward_program_that_fails_or_changes_qualifies_the_figures() {
 fn card_of(bench: &Bench, name: &str) -> String {
     let mut export = tina();
     export.current_dir(bench.path(""));
-    export.args(["export", name, "--to", &format!("{name}-export")]);
+    export.args(["export", name, "--out", &format!("{name}-export")]);
     export.args(["--adapter", "latest", "--format", "peft"]);
     assert!(export.status().unwrap().success());
     fs::read_to_string(bench.path(&format!("{name}-export/README.md"))).unwrap()

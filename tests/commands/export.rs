@@ -32,7 +32,7 @@ fn a_run_is_exported_and_a_new_run_starts_from_the_export() {
     let first = bench.up("first", &["--set", "run.steps=4"]).finish();
     let first = first.summary();
     let export = |arguments: &[&str]| {
-        let command = ["export", "runs/first", "--adapter", "latest", "--to"];
+        let command = ["export", "runs/first", "--adapter", "latest", "--out"];
         let done = tina()
             .current_dir(bench.path("."))
             .args(command)
@@ -54,7 +54,7 @@ fn a_run_is_exported_and_a_new_run_starts_from_the_export() {
     // The model card must not contain local paths.
     assert!(!card.contains(bench.path(".").to_str().unwrap()), "{card}");
     let folder = bench.path(".");
-    let expected = log_probs(&folder, &["--run", "runs/first"]);
+    let expected = log_probs(&folder, &["runs/first"]);
     let merged = log_probs(&folder, &["--model", "merged"]);
     let mut both = expected.iter().zip(&merged);
     assert!(
@@ -79,7 +79,7 @@ fn a_run_is_exported_and_a_new_run_starts_from_the_export() {
         )
         .unwrap();
     }
-    let plain = ["export", "adapter", "--model", "base", "--to", "plain"];
+    let plain = ["export", "adapter", "--model", "base", "--out", "plain"];
     let done = tina().current_dir(&folder).args(plain).output().unwrap();
     let said = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success(), "{said}");
@@ -148,14 +148,14 @@ fn an_export_carries_the_prompt_and_the_sampling_parameters_of_its_run() {
     let bench = Bench::new();
     train_with_prompt(&bench);
     let trained = "<|im_start|>s be brief<|im_end|><|im_start|>u do say 7<|im_end|><|im_start|>go";
-    run(&bench, "export first --to merged").unwrap();
-    run(&bench, "export first --to adapter --format peft").unwrap();
+    run(&bench, "export first --out merged").unwrap();
+    run(&bench, "export first --out adapter --format peft").unwrap();
     for folder in ["merged", "adapter"] {
         for turns in [&["say 7"][..], &["do say 7"], &["say 1", "1", "say 7"]] {
             assert_eq!(render(&bench, folder, turns), trained);
         }
     }
-    run(&bench, "export first --to chat --keep-history").unwrap();
+    run(&bench, "export first --out chat --keep-history").unwrap();
     assert!(render(&bench, "chat", &["say 1", "1", "say 7"]).contains("u say 1"));
 
     let read = |name: &str| fs::read_to_string(bench.path(name)).unwrap();
@@ -184,7 +184,7 @@ fn an_export_carries_the_prompt_and_the_sampling_parameters_of_its_run() {
         .up("second", &["--set", &model, "--set", "run.steps=1"])
         .finish()
         .summary();
-    run(&bench, "export second --to again").unwrap();
+    run(&bench, "export second --out again").unwrap();
     assert_eq!(
         render(&bench, "again", &["say 7"]),
         "<|im_start|>u say 7<|im_end|><|im_start|>"
@@ -196,11 +196,11 @@ fn an_export_has_the_template_of_training_or_fails() {
     let bench = Bench::new();
     train_with_prompt(&bench);
     fs::write(bench.path("own.jinja"), TEMPLATE.replace("go{", "stop{")).unwrap();
-    run(&bench, "export first --to as-trained").unwrap();
+    run(&bench, "export first --out as-trained").unwrap();
     assert!(render(&bench, "as-trained", &["say 7"]).ends_with("go"));
 
     fs::remove_file(bench.path("runs/first/training_template.jinja")).unwrap();
-    let error = run(&bench, "export first --to merged").unwrap_err();
+    let error = run(&bench, "export first --out merged").unwrap_err();
     assert!(
         error.contains("restore its training_template.jinja"),
         "{error}"
@@ -274,7 +274,7 @@ fn export_report(bench: &Bench, options: &str, threads: &str) -> Value {
 fn the_default_export_keeps_a_small_update_with_any_number_of_threads() {
     let bench = Bench::new();
     train_at_a_low_rate(&bench);
-    let report = export_report(&bench, "--to one", "1");
+    let report = export_report(&bench, "--out one", "1");
     assert_eq!(report["step"], 4);
     assert_eq!(report["dtype"], "bf16");
     assert_eq!(report["lossy"], false, "{report}");
@@ -284,7 +284,7 @@ fn the_default_export_keeps_a_small_update_with_any_number_of_threads() {
     assert!(card.contains("of the adapter's update is kept"), "{card}");
     assert!(!card.contains("not measured"), "{card}");
 
-    export_report(&bench, "--to three", "3");
+    export_report(&bench, "--out three", "3");
     let weights = |name: &str| fs::read(bench.path(name).join("model.safetensors")).unwrap();
     assert!(weights("one") == weights("three"));
 }
@@ -296,7 +296,7 @@ fn an_export_that_drowns_the_update_warns_and_claims_no_result() {
     let settings = ["--set", "run.steps=4", "--set", "learner.lr=1e-6"];
     bench.up("low", &settings).finish().summary();
 
-    let said = run(&bench, "export low --to coarse --dtype bf16").unwrap();
+    let said = run(&bench, "export low --out coarse --dtype bf16").unwrap();
     assert!(said.contains("exported step 4 of 4 in bf16"), "{said}");
     let card = fs::read_to_string(bench.path("coarse/README.md")).unwrap();
     for text in [&said, &card] {
@@ -308,7 +308,7 @@ fn an_export_that_drowns_the_update_warns_and_claims_no_result() {
         "{card}"
     );
     assert_eq!(
-        export_report(&bench, "--to fine --dtype f32", "1")["lossy"],
+        export_report(&bench, "--out fine --dtype f32", "1")["lossy"],
         false
     );
 }

@@ -59,8 +59,8 @@ fn assert_refused_before_sampling(bench: &Bench, words: &str) {
         TRY,
         EVAL,
         "sample --adapter theirs hi",
-        "export theirs --to out",
-        "export theirs --to out --format peft",
+        "export theirs --out out",
+        "export theirs --out out --format peft",
     ] {
         let ended = run(bench, line);
         assert_eq!(ended.status, Some(1), "{line}");
@@ -133,7 +133,7 @@ fn commands_without_a_config_use_the_adapters_template() {
     assert_ne!(ended.stdout, with_base_template);
 
     for destination in ["merged", "peft --format peft"] {
-        output(&bench, &format!("export theirs --to {destination}"));
+        output(&bench, &format!("export theirs --out {destination}"));
     }
     for folder in ["merged", "peft"] {
         let saved = tina_model::SavedTemplate::find(&bench.path(folder)).unwrap();

@@ -40,17 +40,16 @@ fn every_spelling_of_an_adapter_loads_the_same_weights() {
     let mut seen = Vec::new();
     for spellings in [
         &["--model model", "model", "r@base"][..],
-        &["--run r@latest", "r@3", "runs/r@latest", "r@1@latest"],
+        &["r@latest", "r@3", "runs/r@latest", "r@1@latest"],
         &[
             "--adapter runs/r/adapters/000002",
             "r",
-            "--run r",
             "r@1",
             "r@best",
             "r@step-2",
             "runs/r/adapters/000002 --model model",
             "r@1@2",
-            "--run r --adapter 2",
+            "r --adapter 2",
             "--adapter r@2",
         ],
     ] {
@@ -278,6 +277,7 @@ fn a_near_miss_names_what_works() {
         ),
         ("up run.toml --model m", "`--set model.source=VALUE`"),
         ("up run.toml --force", "`--overwrite`"),
+        ("export r --to out", "`--out`"),
         ("sample hi", "`hi` is not a run or a model"),
         ("sample", "give a run or a model"),
     ] {

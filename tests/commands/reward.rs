@@ -30,12 +30,12 @@ fn a_file_is_scored_group_by_group() {
     let replies = lines(&reward(
         CONFIG,
         &[],
-        r#"{"completion": "so 7", "gold": 7, "tokens": 10}
+        r#"{"completion": "so 7", "reference": 7, "tokens": 10}
 {"completion": "so 7", "reference": "7", "tokens": [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]}
 
-{"completion": "so 8", "gold": "blue", "tokens": 3, "group": "b"}
-{"completion": "so 9", "reference": 9, "gold": "9", "tokens": 30, "group": 1}
-{"completion": "so 8", "gold": 9, "tokens": 20, "group": 1}
+{"completion": "so 8", "reference": "blue", "tokens": 3, "group": "b"}
+{"completion": "so 9", "reference": "9", "tokens": 30, "group": 1}
+{"completion": "so 8", "reference": 9, "tokens": 20, "group": 1}
 "#,
     ));
     let sums: Vec<_> = replies
@@ -57,17 +57,8 @@ fn a_file_is_scored_group_by_group() {
 }
 
 #[test]
-fn a_line_with_gold_may_use_reference_for_something_else() {
-    let line = r#"{"completion": "so 7", "reference": "Smith 2019", "gold": 7, "tokens": 2}"#;
-    let output = reward(CONFIG, &[], line);
-    assert!(output.status.success(), "{output:?}");
-    let reply: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(reply["correct"], true);
-}
-
-#[test]
 fn a_length_reward_without_token_counts_says_how_to_supply_them() {
-    let line = "{\"completion\": \"so 7\", \"gold\": 7}\n";
+    let line = "{\"completion\": \"so 7\", \"reference\": 7}\n";
     let output = reward(CONFIG, &[], line);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
@@ -106,7 +97,7 @@ fn the_config_that_init_writes_judges_a_small_model_as_a_person_would() {
                 (&pair["completion"], &pair["gold"], &pair["question"]);
             format!(
                 "{}\n",
-                json!({"completion": completion, "gold": reference, "prompt": prompt, "tokens": 8})
+                json!({"completion": completion, "reference": reference, "prompt": prompt, "tokens": 8})
             )
         })
         .collect();

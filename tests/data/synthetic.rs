@@ -210,9 +210,8 @@ fn a_useless_data_generator_is_abandoned_with_the_reason() {
         ended.stderr
     );
 
-    // The older names of the flags still work.
-    let older = ["--writer", &nonsense.url, "--writer-rows", "20"];
-    let foreign = run(&bench, &[&["init", "tools.json"][..], &older].concat());
+    let flags = ["--generator", &nonsense.url, "--generator-rows", "20"];
+    let foreign = run(&bench, &[&["init", "tools.json"][..], &flags].concat());
     assert!(
         foreign.stderr.contains("problems.jsonl exists"),
         "{}",

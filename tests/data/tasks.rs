@@ -105,7 +105,7 @@ fn a_task_is_measured_in_training_in_evaluations_and_on_the_card_and_can_be_a_re
     let of_input = metrics.iter().find(|one| one["name"] == "cer_of_input");
     assert_eq!(of_input.unwrap()["value"], 0.2);
 
-    run(&bench, "export runs/t --to out");
+    run(&bench, "export runs/t --out out");
     let card = fs::read_to_string(bench.path("out/README.md")).unwrap();
     assert!(card.contains("CER of the unchanged input 15.4"), "{card}");
 }
@@ -183,12 +183,12 @@ fn near_duplicates_of_held_out_examples_are_not_trained_on() {
 #[test]
 fn verify_compares_as_a_task_does() {
     let bench = Bench::new();
-    for (task, gold, completion, verdict) in [
+    for (task, reference, completion, verdict) in [
         ("labels", "noise, price", "price, noise", true),
         ("labels", "noise, price", "food, noise, price", false),
         ("rewrite", "Is it Monday?", "is it monday", false),
     ] {
-        let line = serde_json::json!({"gold": gold, "completion": completion});
+        let line = serde_json::json!({"reference": reference, "completion": completion});
         fs::write(bench.path("v.jsonl"), line.to_string()).unwrap();
         let reply = last_json(&bench, &format!("verify --task {task} v.jsonl"));
         assert_eq!(reply["verdict"], verdict, "{line}");

@@ -241,7 +241,7 @@ fn a_damaged_adapter_and_a_start_that_begins_anew_are_named() {
     let mut sample = tina();
     sample
         .current_dir(bench.path("."))
-        .args(["sample", "--run", "early", "hi"]);
+        .args(["sample", "early", "hi"]);
     let error = String::from_utf8(sample.output().unwrap().stderr).unwrap();
     assert!(
         error.contains("adapter_model.safetensors: not a safetensors file"),

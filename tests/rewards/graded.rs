@@ -49,7 +49,7 @@ fn best(bench: &Bench) -> String {
 }
 
 fn card(bench: &Bench) -> String {
-    run(bench, "export runs/r --to exported");
+    run(bench, "export runs/r --out exported");
     fs::read_to_string(bench.path("exported/README.md")).unwrap()
 }
 

@@ -199,7 +199,7 @@ fn completions_of_a_prompt_are_ranked_in_one_question() {
         judge.url
     );
     let texts = ["aa", "a", "aaa", "a"]
-        .map(|text| format!("{{\"completion\": \"{text}\", \"gold\": \"1\"}}\n"));
+        .map(|text| format!("{{\"completion\": \"{text}\", \"reference\": \"1\"}}\n"));
     let replies = lines(&reward(&config, &[], &texts.concat()));
     let values: Vec<_> = replies
         .iter()

@@ -263,7 +263,7 @@ fn a_program_scores_in_a_run_and_one_that_never_starts_ends_it() {
     // The reward program returns 0.5, or null if the completion contains a 1.
     let script = "while read -r line; do\n\
         id=${line##*'\"id\":'}; id=${id%?}\n\
-        text=${line%%'\"gold\"'*}\n\
+        text=${line%%'\"reference\"'*}\n\
         case \"$text\" in *1*) value=null;; *) value=0.5;; esac\n\
         echo \"{\\\"id\\\": $id, \\\"reward\\\": $value}\"\n\
         done\n";

@@ -35,7 +35,7 @@ fn scores(output: &Output) -> Value {
 
 /// Returns input lines whose reference answer is 4.
 fn completions(texts: &[&str]) -> Vec<Value> {
-    let line = |text| json!({"completion": text, "gold": "4"});
+    let line = |text| json!({"completion": text, "reference": "4"});
     texts.iter().map(line).collect()
 }
 
@@ -329,8 +329,8 @@ def compute_score(solution_str, ground_truth, extra_info):
         json!({"reward_model": {"ground_truth": "4"}, "extra_info": {"index": 1}}),
         // pandas writes objects to a CSV file in this way.
         json!({"reward_model": "{'ground_truth': '4'}", "extra_info": "{'index': 2}"}),
-        json!({"gold": "4", "extra_info": {"index": 3}}),
-        json!({"gold": "4", "index": 4, "num_turns": 10}),
+        json!({"reference": "4", "extra_info": {"index": 3}}),
+        json!({"reference": "4", "index": 4, "num_turns": 10}),
     ];
     let input = input.map(|mut line| {
         line["completion"] = "4".into();

@@ -214,7 +214,7 @@ fn the_generated_reward_for_reasoning_gym_scores_only_the_final_answer() {
     let line = |(text, _)| {
         format!(
             "{}\n",
-            json!({"completion": text, "gold": "12", "row": row(0)})
+            json!({"completion": text, "reference": "12", "row": row(0)})
         )
     };
     fs::write(bench.path("input.jsonl"), cases.map(line).concat()).unwrap();

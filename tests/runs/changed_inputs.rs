@@ -48,9 +48,9 @@ fn other_weights_are_used_only_if_they_are_named_and_then_get_no_results() {
     bench.copy("runs/r/adapters/000003", "alone");
     bench.write_weights(8);
     for line in [
-        "export r --to out",
-        "export alone --to out",
-        "sample --run r hi",
+        "export r --out out",
+        "export alone --out out",
+        "sample r hi",
         "sample --adapter alone hi",
         "eval r --adapter base",
         "eval run.toml --set run.name=r",
@@ -58,11 +58,11 @@ fn other_weights_are_used_only_if_they_are_named_and_then_get_no_results() {
     ] {
         assert_refused(&bench, line, "is not the base model");
     }
-    let moved = succeed(&bench, "export r --to moved --model original");
+    let moved = succeed(&bench, "export r --out moved --model original");
     assert!(!moved.stderr.contains("warning"), "{}", moved.stderr);
     assert!(read(&bench, "moved/README.md").contains("accuracy after"));
 
-    let other = succeed(&bench, "export r --to other --model model");
+    let other = succeed(&bench, "export r --out other --model model");
     assert!(other.stderr.contains("warning: "), "{}", other.stderr);
     let card = read(&bench, "other/README.md");
     assert!(
@@ -93,7 +93,7 @@ fn another_tokenizer_or_a_replaced_adapter_is_refused() {
     bench.copy(&weights("000002"), &weights("000003"));
     assert_refused(
         &bench,
-        "export r --adapter latest --to out",
+        "export r --adapter latest --out out",
         "with the adapter that step 3 saved",
     );
 
@@ -114,7 +114,7 @@ fn another_tokenizer_or_a_replaced_adapter_is_refused() {
     assert!(read(&bench, "runs/s/warnings.txt").contains("another tokenizer"));
     assert_refused(
         &bench,
-        "export r --adapter 2 --to out",
+        "export r --adapter 2 --out out",
         "its tokenizer differs",
     );
     assert_refused(
@@ -129,8 +129,8 @@ fn an_adapter_without_its_run_warns_about_another_chat_template() {
     let bench = trained();
     let lines = [
         "sample --adapter runs/r/adapters/latest hi --max-tokens 1",
-        "export runs/r/adapters/latest --to merged --force",
-        "export runs/r/adapters/latest --to adapter --format peft --force",
+        "export runs/r/adapters/latest --out merged --overwrite",
+        "export runs/r/adapters/latest --out adapter --format peft --overwrite",
     ];
     let warns = |line| {
         succeed(&bench, line)
@@ -156,12 +156,12 @@ fn an_adapter_without_its_run_names_the_prompt_settings_that_it_lacks() {
     let (adapter, words) = ("runs/s/adapters/latest", "data.system_prompt = \"hello\"");
     for line in [
         format!("sample --adapter {adapter} hi --max-tokens 1"),
-        format!("export {adapter} --to merged"),
+        format!("export {adapter} --out merged"),
     ] {
         assert!(succeed(&bench, &line).stderr.contains(words), "{line}");
     }
     assert!(caveats(&bench, &format!("eval r --adapter {adapter}")).contains("other prompts"));
-    let onto_another_run = format!("export r --format peft --to {adapter} --force");
+    let onto_another_run = format!("export r --format peft --out {adapter} --overwrite");
     assert_refused(&bench, &onto_another_run, "adapter's own folder");
 }
 
@@ -174,7 +174,7 @@ fn a_copy_without_links_is_refused_until_a_resume_restores_them() {
     assert_refused(&bench, "eval r", "lacks the symbolic link");
     let resumed = succeed(&bench, "up runs/r/config.toml --resume");
     assert!((resumed.stdout + &resumed.stderr).contains("were missing"));
-    succeed(&bench, "export r --to out");
+    succeed(&bench, "export r --out out");
 }
 
 #[test]
@@ -189,12 +189,8 @@ fn a_run_resumes_after_a_copy_has_flattened_its_links() {
     fs::remove_file(&latest).unwrap();
     fs::create_dir(&latest).unwrap();
 
-    succeed(&bench, "export r --to out");
-    assert_refused(
-        &bench,
-        "sample --run r@latest hi",
-        "lacks the symbolic link",
-    );
+    succeed(&bench, "export r --out out");
+    assert_refused(&bench, "sample r@latest hi", "lacks the symbolic link");
     succeed(&bench, "up runs/r/config.toml --resume --set run.steps=4");
     assert!(best.is_symlink() && fs::read_link(latest).unwrap().ends_with("000004"));
 }
@@ -204,15 +200,16 @@ fn an_export_never_replaces_what_it_is_made_from() {
     let bench = trained();
     assert_refused(
         &bench,
-        "export r --to model --force",
+        "export r --out model --overwrite",
         "this is the base model",
     );
-    let onto_adapter = "export r --adapter 2 --format peft --to runs/r/adapters/latest --force";
+    let onto_adapter =
+        "export r --adapter 2 --format peft --out runs/r/adapters/latest --overwrite";
     assert_refused(&bench, onto_adapter, "adapter's own folder");
-    succeed(&bench, "export r --format peft --to out");
+    succeed(&bench, "export r --format peft --out out");
     assert_refused(
         &bench,
-        "export r --to out --force",
+        "export r --out out --overwrite",
         "has an adapter, which would stay",
     );
 }
@@ -249,7 +246,7 @@ fn a_run_that_is_moved_while_it_trains_ends_and_its_adapters_stay_its_own() {
     bench.copy("runs/moved/adapters/latest/.", "runs/r/adapters/000099");
     assert_refused(
         &bench,
-        "export r --adapter 99 --to out",
+        "export r --adapter 99 --out out",
         "is from another run",
     );
 }
@@ -314,7 +311,7 @@ fn an_adapter_whose_alpha_was_edited_is_refused() {
     fs::write(bench.path(file), config.to_string()).unwrap();
     assert_refused(
         &bench,
-        "export r --adapter latest --to out",
+        "export r --adapter latest --out out",
         "lora_alpha = ",
     );
 }
@@ -336,7 +333,7 @@ fn held_out_examples_outlive_the_dataset_unless_others_are_asked_for() {
 #[test]
 fn an_exported_adapter_knows_its_examples_under_another_instruction() {
     let bench = trained();
-    succeed(&bench, "export r --adapter latest --format peft --to kept");
+    succeed(&bench, "export r --adapter latest --format peft --out kept");
     fs::remove_dir_all(bench.path("runs/r")).unwrap();
     let other = "--set data.held_out=10 --set data.prompt_template=Q:{question} --set data.system_prompt=Go";
     let evaluated = caveats(
@@ -409,7 +406,7 @@ fn a_run_stays_on_the_commits_that_it_started_with() {
     succeed(&format!("{up} --set run.steps=2 --resume"));
     succeed("up runs/r/config.toml --set run.steps=3 --resume");
     succeed("eval r");
-    succeed("export r --format peft --to out");
+    succeed("export r --format peft --out out");
     for file in ["out/adapter_config.json", "out/README.md"] {
         assert!(read(&bench, file).contains(&first), "{file}");
     }

@@ -147,11 +147,11 @@ fn commands_that_read_a_run_open_those_of_every_release_and_leave_them_as_they_a
             (&"finished".into(), &4.into())
         );
         assert_eq!(page["steps"].as_array().unwrap().len(), 4, "{release}");
-        let of_run = ["--run", "runs/ended", "--model", "model"];
+        let of_run = ["runs/ended", "--model", "model"];
         stored.run(&[&["sample"], &of_run[..], &["--max-tokens", "2", "say 3"]].concat());
         stored.run(&[&["logprobs"], &of_run[..], &[text.to_str().unwrap()]].concat());
         let merged = out.path().join("merged");
-        let to = ["--to", merged.to_str().unwrap(), "--model", "model"];
+        let to = ["--out", merged.to_str().unwrap(), "--model", "model"];
         stored.run(&[&["export", "runs/ended"], &to[..]].concat());
         stored.serve(&[
             "serve",
@@ -202,7 +202,7 @@ fn a_run_of_every_release_gets_the_checks_that_its_journal_allows() {
         let file = path("model/tokenizer_config.json");
         let template = fs::read_to_string(&file).unwrap();
         fs::write(&file, template.replace("endfor %}", "endfor %}stop")).unwrap();
-        let export = ["export", "ended", "--to", "unchecked"];
+        let export = ["export", "ended", "--out", "unchecked"];
         if WITH_RECORDS.contains(&release) {
             stored.run(&export);
         } else {
@@ -224,7 +224,10 @@ fn a_run_of_every_release_gets_the_checks_that_its_journal_allows() {
         let last = weights.len() - 4;
         weights[last] ^= 1;
         fs::write(path("model/model.safetensors"), weights).unwrap();
-        assert_refused(&["export", "ended", "--to", "out"], "is not the base model");
+        assert_refused(
+            &["export", "ended", "--out", "out"],
+            "is not the base model",
+        );
     }
 }
 
@@ -350,7 +353,7 @@ fn check_methods(stored: &Stored) {
             let summary = stored.json(&[&["up", &config, "--json"], flags].concat());
             assert_eq!(summary["steps"], 4, "{run} {flags:?}");
         }
-        stored.run(&["export", run, "--to", &format!("merged-{run}")]);
+        stored.run(&["export", run, "--out", &format!("merged-{run}")]);
     }
 }
 
@@ -378,7 +381,7 @@ fn a_run_of_every_release_is_forked_and_stays_as_it_is() {
                 rewards("runs/ended")[..step],
                 "{release}"
             );
-            stored.run(&["export", &fork, "--to", &format!("merged-{step}")]);
+            stored.run(&["export", &fork, "--out", &format!("merged-{step}")]);
         }
         let mut after = stored.files();
         after.retain(|path, _| before.contains_key(path));
@@ -584,7 +587,7 @@ fn a_checkpoint_of_the_tinker_api_is_opened() {
         assert!(page["done"].as_u64() > Some(0), "{page}");
         let checkpoint = run.join("weights/ck1");
         let checkpoint = checkpoint.to_str().unwrap();
-        stored.run(&["export", checkpoint, "--to", "merged", "--model", "model"]);
+        stored.run(&["export", checkpoint, "--out", "merged", "--model", "model"]);
         stored.run(&[
             "sample",
             "--adapter",
@@ -610,7 +613,7 @@ fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
 
 fn check_improvement(stored: &Stored) {
     let answer = || {
-        let of_run = ["sample", "--run", "runs/improved", "--model", "model"];
+        let of_run = ["sample", "runs/improved", "--model", "model"];
         let greedy = ["--temperature", "0", "--max-tokens", "8", "say 99"];
         stored
             .run(&[&of_run[..], &greedy].concat())

@@ -211,7 +211,7 @@ fn files_from_windows_are_trained_on_and_exported() {
     for arguments in [
         &up[..],
         &["run", "report", "mine"],
-        &["export", "mine", "--to", "my model"],
+        &["export", "mine", "--out", "my model"],
     ] {
         let ended = tina()
             .current_dir(&folder)

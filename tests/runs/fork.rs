@@ -220,13 +220,13 @@ fn a_fork_needs_its_parent_no_longer_and_can_be_forked_before_its_own_start() {
     train(&bench, "again", "--from a-from-3@2");
     assert_eq!(digests(&bench, "again"), parent);
 
-    let export = bench.run(&["export", "a-from-3", "--adapter", "2", "--to", "inherited"]);
+    let export = bench.run(&["export", "a-from-3", "--adapter", "2", "--out", "inherited"]);
     assert_eq!(
         export.status,
         Some(1),
         "the parent had not kept that adapter"
     );
-    let export = bench.run(&["export", "a-from-3", "--to", "exported"]);
+    let export = bench.run(&["export", "a-from-3", "--out", "exported"]);
     assert_eq!(export.status, Some(0), "{}", export.stderr);
     let card = fs::read_to_string(bench.path("exported/README.md")).unwrap();
     for words in [
@@ -348,7 +348,7 @@ fn evaluations_of_another_reward_are_kept_but_not_compared() {
     let best = fs::read_link(bench.path("runs/b/adapters/best")).unwrap();
     assert_eq!(best, Path::new("000006"));
     // An inherited adapter belongs to the fork.
-    let export = bench.run(&["export", "b", "--adapter", "2", "--to", "inherited"]);
+    let export = bench.run(&["export", "b", "--adapter", "2", "--out", "inherited"]);
     assert_eq!(export.status, Some(0), "{}", export.stderr);
 }
 

@@ -161,7 +161,7 @@ fn requests_of_the_tinker_sdk_train_sample_and_resume() {
     // Other commands can load the checkpoints, and the dashboard can read the steps.
     let saved = runs.iter().map(|run| run.join("weights/ck1"));
     let saved = saved.into_iter().find(|folder| folder.exists()).unwrap();
-    told(&["export", saved.to_str().unwrap(), "--to", "merged"]);
+    told(&["export", saved.to_str().unwrap(), "--out", "merged"]);
     let card = fs::read_to_string(bench.path("merged/README.md")).unwrap();
     assert!(card.contains("with a LoRA adapter of rank"), "{card}");
     let run = saved.ancestors().nth(2).unwrap().to_str().unwrap();

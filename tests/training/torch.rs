@@ -132,8 +132,9 @@ fn two_ranks_in_f16_take_the_native_step_and_the_run_is_usable_without_pytorch()
     output_of(
         tina()
             .env("TINA_PYTHON", bench.path("no-python"))
-            .args(["sample", "--max-tokens=4", "say 1", "--run"])
-            .arg(&run),
+            .args(["sample", "--max-tokens=4"])
+            .arg(&run)
+            .arg("say 1"),
     );
 }
 
@@ -317,8 +318,9 @@ fn an_unknown_family_is_trained_evaluated_and_exported_with_pytorch() {
     );
     output_of(
         tina()
-            .args(["sample", "--max-tokens=4", "say 1", "--run"])
+            .args(["sample", "--max-tokens=4"])
             .arg(&run)
+            .arg("say 1")
             .args(ON_TORCH),
     );
     let export = |format: &[&str]| {
@@ -326,7 +328,7 @@ fn an_unknown_family_is_trained_evaluated_and_exported_with_pytorch() {
         command
             .arg("export")
             .arg(&run)
-            .args(["--adapter=latest", "--force", "--to"])
+            .args(["--adapter=latest", "--overwrite", "--out"])
             .arg(bench.path("out"))
             .args(format);
         command

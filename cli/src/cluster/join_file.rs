@@ -23,11 +23,9 @@ const WORKER_HEADER: &str =
 const OPERATOR_HEADER: &str = "# A join file for `tina status --join` and `tina control --join`. \
                                Keep it private, like a password.\n";
 
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Holder {
-    /// The files of earlier releases name no role.
-    #[default]
     Worker,
     Operator,
 }
@@ -43,7 +41,6 @@ impl From<Role> for Holder {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct JoinFile {
-    #[serde(default)]
     role: Holder,
     /// An operator's file is for one run. A worker's is also for the later runs at its address.
     run_id: Option<String>,

@@ -15,7 +15,6 @@ use tina_proto::v1::{RunStatus, StatusRequest};
 use tokio::time::timeout;
 use tonic::{Code, Status, transport::Channel};
 
-use super::upgrade::upgrade_status;
 use crate::{
     Failure,
     arguments::{self, UsageError},
@@ -109,10 +108,7 @@ impl Target {
 
         // The event loop hasn't reported yet if the id is empty.
         if !status.run_id.is_empty() {
-            // The coordinators of earlier releases don't check the id themselves.
-            if *options.run_id.get_or_insert(status.run_id.clone()) != status.run_id {
-                return Err(other_run(&options));
-            }
+            options.run_id = Some(status.run_id.clone());
         }
         Ok(Coordinator {
             channel,
@@ -136,7 +132,7 @@ impl Target {
         };
         let mut client = status_client(channel.clone(), options.interceptor()?);
         match client.get_status(call(StatusRequest::default())).await {
-            Ok(status) => Ok((channel, upgrade_status(status.into_inner()))),
+            Ok(status) => Ok((channel, status.into_inner())),
             Err(status) => Err(explain(&status, options)),
         }
     }

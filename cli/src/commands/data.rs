@@ -82,8 +82,6 @@ pub(super) struct RenderedPrompt {
     prompt: String,
     tokens: usize,
     reference: String,
-    /// The same under its older name, which programs may read.
-    gold: String,
     /// The length in bytes of the leading lines (such as a tool list) that this prompt has in
     /// common with the first prompt.
     #[serde(skip)]
@@ -170,7 +168,6 @@ pub(super) fn first_prompts(
                 prompt: text,
                 tokens: prompt.tokens.len(),
                 reference: prompt.reference.text().to_owned(),
-                gold: prompt.reference.text().to_owned(),
             });
         }
     }

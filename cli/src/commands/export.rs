@@ -36,7 +36,7 @@ pub(crate) struct Args {
     /// in PEFT's format, e.g. a checkpoint of `tina tinker`
     run: PathBuf,
     /// Folder to write, or a file that ends in .gguf
-    #[arg(long, alias = "to", value_name = "DIR|FILE.gguf")]
+    #[arg(long, value_name = "DIR|FILE.gguf")]
     out: PathBuf,
     /// New location of the run's base model, if it was moved after training
     #[arg(long, value_name = "SOURCE")]
@@ -61,7 +61,7 @@ pub(crate) struct Args {
     #[arg(long)]
     quote_example: bool,
     /// Overwrite existing files
-    #[arg(long, alias = "force")]
+    #[arg(long)]
     overwrite: bool,
     /// Also upload to this repository on the Hugging Face hub, which is created as private if it doesn't exist. Uses the
     /// token of Hugging Face's own tools (HF_TOKEN, or `hf auth login`)

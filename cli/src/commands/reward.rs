@@ -40,7 +40,7 @@ pub(crate) struct Args {
     sets: Vec<String>,
     /// Allow downloading the tokenizer and chat template of model.source, to count tokens and to find
     /// reasoning and tool calls; those of a local model are always used
-    #[arg(long, alias = "fetch")]
+    #[arg(long)]
     download: bool,
 }
 

@@ -51,7 +51,6 @@ pub(crate) struct Args {
     /// that already match it are not changed
     #[arg(
         long,
-        alias = "ask-as-trained",
         value_enum,
         value_name = "single|every|never",
         default_value = "single"

@@ -28,12 +28,7 @@ pub(crate) struct Args {
     #[arg(long = "name", value_name = "NAME")]
     names: Vec<String>,
     /// Folder for checkpoints
-    #[arg(
-        long,
-        alias = "folder",
-        value_name = "DIR",
-        default_value = "runs/tinker"
-    )]
+    #[arg(long, value_name = "DIR", default_value = "runs/tinker")]
     out: PathBuf,
     /// Address and port to listen on. Port 0: any free port. Addresses other than loopback require TLS and a
     /// token (or --tls-client-ca)

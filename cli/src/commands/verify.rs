@@ -105,12 +105,9 @@ fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
             &reference,
             &ParsedReply::without_template(&completion, &question),
         );
-        let kind = reference.kind().to_string();
         Ok(Some(json!({
             "verdict": verification.outcome.is_correct(),
-            "reference": kind,
-            // Programs may still read this older name.
-            "gold": kind,
+            "reference": reference.kind().to_string(),
             "answer": verification.answer,
             "reason": verification.outcome.reason(),
         })))
@@ -144,19 +141,6 @@ mod tests {
         let copied =
             r#"{"reference": 42, "completion": "\\boxed{17+25}", "question": "What is 17 + 25?"}"#;
         assert_eq!(replied(copied)["verdict"], false);
-    }
-
-    #[test]
-    fn the_older_name_of_the_reference_works_and_takes_precedence() {
-        for fields in [
-            r#""gold": 2"#,
-            r#""gold": "2", "reference": {"author": "Smith"}"#,
-            r#""gold": null, "reference": 2"#,
-        ] {
-            let judged = replied(&format!(r#"{{{fields}, "completion": "It is 2."}}"#));
-            assert_eq!(judged["verdict"], true, "{fields}");
-            assert_eq!([&judged["reference"], &judged["gold"]], ["number"; 2]);
-        }
     }
 
     #[test]

@@ -27,8 +27,6 @@ pub(crate) struct ShownGroup {
     /// The prompt as the model sees it, or the task of an environment.
     prompt: String,
     reference: String,
-    /// The same under its older name, which programs may read.
-    gold: String,
     /// Whether dynamic sampling replaced the group, so that it wasn't trained on.
     replaced: bool,
     samples: Vec<ShownSample>,
@@ -145,7 +143,6 @@ pub(crate) fn batch(
             samples: samples.collect::<Result<_, ModelError>>()?,
             prompt: prompt.text,
             reference: display_reference(&prompt.reference).into_owned(),
-            gold: display_reference(&prompt.reference).into_owned(),
         });
     }
     // Hide only the groups that have no completions. A group that was replaced by another prompt's

@@ -35,8 +35,6 @@ struct ExampleHistory {
     name: String,
     question: String,
     reference: String,
-    /// The same under its older name, which programs may read.
-    gold: String,
     /// The example's accuracy in each evaluation. Null means that the evaluation didn't include it.
     right: Vec<Option<f64>>,
     /// The same under the run's measure. Null also means that no completion was scored.
@@ -72,7 +70,6 @@ pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, Dashboard
                     name: prompt.example_id,
                     question,
                     reference: display_reference(&prompt.reference).into_owned(),
-                    gold: display_reference(&prompt.reference).into_owned(),
                     right: vec![None; all.steps.len()],
                     scores: vec![None; all.steps.len()],
                 });

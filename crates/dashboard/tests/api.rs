@@ -72,9 +72,8 @@ async fn a_run_is_reported_with_its_metrics() {
     assert_eq!(problems["steps"], serde_json::json!([0, 50, 100]));
     assert_eq!(problems["change"]["value"], 0.25);
     let first = &problems["problems"][0];
-    assert_eq!(first["reference"], first["gold"]);
     assert_eq!(
-        (&first["question"], &first["gold"]),
+        (&first["question"], &first["reference"]),
         (&"What is 0 + 5?".into(), &"5".into())
     );
     assert_eq!(first["right"], serde_json::json!([0.0, 1.0, 1.0]));
@@ -95,7 +94,7 @@ async fn completions_are_returned_with_their_parsed_answers_and_tokens() {
     assert_eq!(groups.as_array().unwrap().len(), 2);
     let group = &groups[1];
     assert_eq!(
-        (&group["gold"], &group["question"]),
+        (&group["reference"], &group["question"]),
         (&"6".into(), &"What is 1 + 5?".into())
     );
     let sample = &group["samples"][2];

@@ -345,7 +345,7 @@ impl World {
     }
 
     fn export(&self, name: &str) {
-        let line = format!("export runs/{name} --adapter latest --to exported --force");
+        let line = format!("export runs/{name} --adapter latest --out exported --overwrite");
         let Some(ended) = self.with_weights(name, &line) else {
             return;
         };
@@ -366,7 +366,7 @@ impl World {
         .unwrap();
         let Some(ended) = self.with_weights(
             name,
-            &format!("logprobs --run runs/{name} --adapter latest text.jsonl"),
+            &format!("logprobs runs/{name} --adapter latest text.jsonl"),
         ) else {
             return;
         };

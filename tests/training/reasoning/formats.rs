@@ -195,7 +195,7 @@ fn tina_verify_knows_the_channels_of_gpt_oss_and_gemma_without_their_templates()
         ("<|channel>thought\n5 + 7 = 12<channel|>12", true),
     ];
     for (completion, is_correct) in cases {
-        let line = json!({"gold": "12", "completion": completion}).to_string();
+        let line = json!({"reference": "12", "completion": completion}).to_string();
         fs::write(bench.path("answers.jsonl"), line).unwrap();
         let output = bench.run(&["verify", "answers.jsonl"]).stdout;
         let verdict: Value = serde_json::from_str(&output).unwrap();

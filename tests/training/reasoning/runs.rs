@@ -152,7 +152,8 @@ fn a_dropped_prefill_is_reported() {
 #[test]
 fn the_recipes_pay_nothing_for_a_guess_in_a_thought_without_its_tag() {
     let bench = Bench::new();
-    let line = json!({"gold": "$4$", "completion": "Maybe the answer is 4. Wait", "tokens": 3584});
+    let line =
+        json!({"reference": "$4$", "completion": "Maybe the answer is 4. Wait", "tokens": 3584});
     fs::write(bench.path("line.jsonl"), line.to_string()).unwrap();
     for (name, reward) in [("open_rs2.toml", 0.0), ("open_rs3.toml", -1.0)] {
         let recipe = recipes()[0].with_file_name(name);

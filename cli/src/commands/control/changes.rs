@@ -7,10 +7,7 @@ use tina_net::client::{call, control_client, reason};
 use tina_proto::v1::{ControlReply, ControlRequest, UpdateRequest};
 use tonic::{Code, Response, Status};
 
-use crate::{
-    Failure,
-    cluster::{target::Target, upgrade::is_unknown_method},
-};
+use crate::{Failure, cluster::target::Target};
 
 /// A reward's imports may load a model. Its own `start_timeout_s` usually ends the wait sooner.
 const RELOAD_DEADLINE: Duration = Duration::from_secs(1800);
@@ -53,11 +50,6 @@ fn print_reply(
 fn explain(status: &Status) -> String {
     let reason = reason(status);
     match status.code() {
-        _ if is_unknown_method(status) => {
-            "the run's coordinator is of an older release, which can't change a running job; stop the \
-             run, and resume or fork it"
-                .to_owned()
-        }
         Code::DeadlineExceeded | Code::Cancelled => {
             format!("{reason}; `tina status` shows whether the change was made")
         }

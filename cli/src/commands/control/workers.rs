@@ -8,10 +8,7 @@ use tina_proto::v1::{ControlReply, DrainRequest, ScaleRequest};
 use tokio::time::timeout;
 use tonic::{Response, Status, Streaming};
 
-use crate::{
-    Failure,
-    cluster::{target::Target, upgrade::is_unknown_method},
-};
+use crate::{Failure, cluster::target::Target};
 
 /// Start or retire workers on the coordinator's machine, so that they are those of a list of devices
 ///
@@ -79,11 +76,6 @@ async fn print_replies(
 }
 
 fn explain(status: &Status) -> String {
-    if is_unknown_method(status) {
-        return "the run's coordinator is of an older release, which can't scale or drain. Add a \
-                worker with that release's `tina rollout-worker`, and remove one with SIGTERM"
-            .to_owned();
-    }
     if std::error::Error::source(status).is_some() {
         return format!(
             "the connection to the coordinator broke: {}; `tina status` shows the workers",
@@ -96,17 +88,4 @@ fn explain(status: &Status) -> String {
 /// A reply may quote a worker's error.
 fn plain(text: &str) -> String {
     text.replace(char::is_control, " ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_coordinator_is_told_from_one_that_refuses_the_credentials() {
-        // This is the answer of release 0.3.0.
-        let older = "/tina.v1.Control/Scale: no role may call this method or route; check the path";
-        assert!(explain(&Status::permission_denied(older)).contains("older release"));
-        assert_eq!(explain(&Status::permission_denied("a reader")), "a reader");
-    }
 }

@@ -25,63 +25,34 @@ use crate::{Failure, invocation::same_command};
 pub(super) struct GeneratorArgs {
     /// URL of an OpenAI-compatible API whose model generates the examples, e.g.
     /// http://127.0.0.1:11434/v1. DATASET is then a tool list, or a few seed examples
-    #[arg(long, alias = "writer", value_name = "URL")]
+    #[arg(long, value_name = "URL")]
     pub(super) generator: Option<String>,
     /// Model name, if the API serves several
-    #[arg(
-        long,
-        alias = "writer-model",
-        value_name = "NAME",
-        requires = "generator"
-    )]
+    #[arg(long, value_name = "NAME", requires = "generator")]
     generator_model: Option<String>,
     /// Environment variable that holds the API key
-    #[arg(
-        long,
-        alias = "writer-key-env",
-        value_name = "VARIABLE",
-        requires = "generator"
-    )]
+    #[arg(long, value_name = "VARIABLE", requires = "generator")]
     generator_key_env: Option<String>,
     /// Price in dollars per million input and output tokens, e.g. 0.15,0.6
-    #[arg(
-        long,
-        alias = "writer-price",
-        value_name = "INPUT,OUTPUT",
-        requires = "generator"
-    )]
+    #[arg(long, value_name = "INPUT,OUTPUT", requires = "generator")]
     generator_price: Option<Price>,
     /// Number of examples to generate
-    #[arg(
-        long,
-        alias = "writer-rows",
-        value_name = "N",
-        default_value = "1000",
-        requires = "generator"
-    )]
+    #[arg(long, value_name = "N", default_value = "1000", requires = "generator")]
     generator_rows: NonZeroUsize,
     /// Output file for the examples. Running the same command again resumes it
     #[arg(
         long,
-        alias = "writer-out",
         value_name = "FILE",
         default_value = "problems.jsonl",
         requires = "generator"
     )]
     pub(super) generator_out: PathBuf,
     /// Number of concurrent requests
-    #[arg(
-        long,
-        alias = "writer-slots",
-        value_name = "N",
-        default_value = "8",
-        requires = "generator"
-    )]
+    #[arg(long, value_name = "N", default_value = "8", requires = "generator")]
     generator_slots: NonZeroUsize,
     /// Maximum length of a response, including reasoning tokens
     #[arg(
         long,
-        alias = "writer-max-tokens",
         value_name = "TOKENS",
         default_value_t = 2048,
         requires = "generator"
@@ -90,7 +61,6 @@ pub(super) struct GeneratorArgs {
     /// Timeout of a request, including retries
     #[arg(
         long,
-        alias = "writer-timeout",
         value_name = "SECONDS",
         default_value_t = 300,
         requires = "generator"

@@ -120,7 +120,7 @@ fn add_warnings_and_notes(lines: &mut Vec<String>, status: &v1::RunStatus) {
     }
 }
 
-/// Formats each phase's time and share. Runs of earlier releases have no such times.
+/// Formats each phase's time and share, unless no time was recorded.
 fn phase_times(phases: &v1::PhaseTimes) -> Option<String> {
     let phases = phases.by_name();
     let total: f64 = phases.iter().map(|(_, seconds)| seconds).sum();

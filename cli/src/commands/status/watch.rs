@@ -10,10 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::{NotStarted, Source, find};
 use crate::{
     Failure,
-    cluster::{
-        target::{Coordinator, Target},
-        upgrade::upgrade_status,
-    },
+    cluster::target::{Coordinator, Target},
 };
 
 /// How often the folder of a run is read while its coordinator can't be reached.
@@ -109,8 +106,7 @@ impl Watcher<'_> {
             .into_inner();
 
         let mut last: Option<RunStatus> = None;
-        while let Some(status) = reports.message().await.map_err(|status| reason(&status))? {
-            let mut status = upgrade_status(status);
+        while let Some(mut status) = reports.message().await.map_err(|status| reason(&status))? {
             if status.end.is_some() {
                 // A later status has only the events since this one.
                 if let Some(earlier) = last.take() {

@@ -36,8 +36,6 @@ pub struct ReferenceKind {
 pub struct UnverifiableReference {
     pub problem: String,
     pub reference: String,
-    /// The same under its older name, which programs may read.
-    gold: String,
     pub reward: String,
     pub reason: String,
     pub help: &'static str,
@@ -172,7 +170,6 @@ fn analyze(stored: StoredReference<'_>, rewards: &[Reward], scopes: &[RewardScop
             unverifiable = Some(UnverifiableReference {
                 problem: stored.example_id.to_owned(),
                 reference: shortened(stored.text),
-                gold: shortened(stored.text),
                 reward: reward.name.clone(),
                 reason,
                 help: help(verifier),

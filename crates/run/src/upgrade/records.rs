@@ -72,16 +72,6 @@ pub(crate) fn steps(
     Ok(upgraded.collect())
 }
 
-/// Upgrades the records that the coordinator of an earlier release has sent.
-pub fn upgrade_records(status: &mut v1::RunStatus) {
-    for record in &mut status.tail {
-        if is_early_step(record) {
-            *record = step(record.clone(), None).into();
-        }
-    }
-    status.evals.iter_mut().for_each(evaluation);
-}
-
 fn is_early_step(stored: &v1::StepRecord) -> bool {
     stored.unmeasured.is_empty() && stored.reward_range.is_none()
 }

@@ -36,7 +36,7 @@ fn script(body: &str) -> ProgramPool {
 }
 
 fn ask(text: &str) -> Value {
-    json!({ "completion": text, "gold": "1" })
+    json!({ "completion": text, "reference": "1" })
 }
 
 async fn ask_for(program: &ProgramPool, request: Value) -> Result<RewardScore, String> {

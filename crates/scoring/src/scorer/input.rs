@@ -38,8 +38,6 @@ impl ScoringInput {
         let mut request = json!({
             "completion": view.reply.text(),
             "final_answer": answer.trim(),
-            // Programs may still read this older name.
-            "gold": reference,
             "reference": reference,
             "prompt": view.reply.prompt(),
             "tokens": view.tokens.count(),

@@ -64,7 +64,7 @@ fn charts(status: &RunStatus) -> Vec<Chart> {
     }
 
     let newest = status.curve.last().copied().unwrap_or_default();
-    // Pure distillation has no reward, for which earlier releases recorded 0.
+    // In distillation, a reward that is absent or always 0 says less than the divergence.
     let is_paid = |point: &CurvePoint| point.reward_mean.is_some_and(|mean| mean != 0.0);
     let is_unpaid = newest.reward_mean.is_none() || !status.curve.iter().any(is_paid);
     let mut charts = if newest.sft_loss.is_some() {

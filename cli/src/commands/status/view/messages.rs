@@ -66,8 +66,7 @@ fn events(status: &RunStatus) -> impl Iterator<Item = Line<'static>> {
     status.events.iter().rev().map(event).chain(earlier)
 }
 
-/// Returns the warnings that have no event, because they precede a resume, or because the
-/// coordinator is of an earlier release.
+/// Returns the warnings that have no event, because they precede a resume.
 fn earlier_warnings(status: &RunStatus) -> &[String] {
     let with_event = status.events.iter().filter(|event| event.is_warning);
     &status.warnings[..status.warnings.len().saturating_sub(with_event.count())]

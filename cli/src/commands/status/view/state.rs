@@ -41,8 +41,7 @@ pub(super) enum Navigation {
     Scroll(i16),
 }
 
-/// Continues the curve where a status has only the recent steps, as one from a run's folder or from the
-/// coordinator of an earlier release does.
+/// Continues the curve where a status has only the recent steps, as one from a run's folder does.
 #[derive(Default)]
 struct CurveHistory {
     /// The last curve that a coordinator has sent.
