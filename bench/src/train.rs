@@ -74,8 +74,8 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
         let began = Instant::now();
         let result = run.step(&batch, &Progress::default())?;
         let (seconds, metrics) = (began.elapsed(), result.metrics.unwrap_or_default());
-        if metrics.completions_trained as usize != sequences {
-            let trained = metrics.completions_trained;
+        if metrics.completions_trained() as usize != sequences {
+            let trained = metrics.completions_trained();
             return Err(format!(
                 "the benchmark step trained on {trained} sequences instead of {sequences}"
             )
@@ -85,13 +85,13 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
     };
     step(training.warm_up.clamp(1, training.sequences))?;
     let (seconds, metrics) = step(training.sequences)?;
-    let work = (model.token_work()).training(metrics.tokens_forwarded, metrics.tokens_trained);
+    let work = (model.token_work()).training(metrics.tokens_forwarded(), metrics.tokens_trained());
     Ok(json!({
         "seconds": seconds,
         "seconds_multiply_adds": work / seconds,
-        "forward_seconds": metrics.seconds_forward,
-        "backward_seconds": metrics.seconds_backward,
-        "optimizer_seconds": metrics.seconds_optimizer,
+        "forward_seconds": metrics.seconds_forward(),
+        "backward_seconds": metrics.seconds_backward(),
+        "optimizer_seconds": metrics.seconds_optimizer(),
         "peak_mib": peak_mib("self"),
         "numerics": model.decoder.numerics(),
     }))

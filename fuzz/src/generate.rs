@@ -61,7 +61,6 @@ const TEXTS: &[(&str, &str)] = &[
     ("config", SPEC),
     ("error", ""),
     ("other_metrics.name", "learner.entropy"),
-    ("unmeasured", "learner.kl"),
 ];
 
 static DESCRIPTORS: LazyLock<Vec<DescriptorProto>> = LazyLock::new(|| {

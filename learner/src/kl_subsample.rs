@@ -141,13 +141,13 @@ mod tests {
         let exact = metrics_of_second_step(None);
         let cheap = metrics_of_second_step(Some(0.25));
         assert_eq!(
-            (exact.completions_trained, cheap.completions_trained),
+            (exact.completions_trained(), cheap.completions_trained()),
             (24, 12)
         );
         for (exact, cheap) in [
-            (exact.kl, cheap.kl),
-            (exact.loss, cheap.loss),
-            (exact.grad_norm, cheap.grad_norm),
+            (exact.kl(), cheap.kl()),
+            (exact.loss(), cheap.loss()),
+            (exact.grad_norm(), cheap.grad_norm()),
         ] {
             assert!((cheap / exact - 1.0).abs() < 1e-5, "{cheap} and {exact}");
         }

@@ -115,7 +115,7 @@ mod tests {
         let step = |_| {
             let batch = batch(run.trainer.decoder(), run.trainer.adapter(), &run.version);
             let result = run.step(&batch, &Progress::default()).unwrap();
-            result.metrics.unwrap().kl
+            result.metrics.unwrap().kl()
         };
         (0..steps).map(step).collect()
     }

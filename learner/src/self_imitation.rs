@@ -77,14 +77,14 @@ mod tests {
             .unwrap()
             .metrics
             .unwrap();
-        let expected = 0.5 * whole.grad_norm / rl.groups.len() as f64;
+        let expected = 0.5 * whole.grad_norm() / rl.groups.len() as f64;
         assert!(
-            (found.grad_norm / expected - 1.0).abs() < 1e-3,
+            (found.grad_norm() / expected - 1.0).abs() < 1e-3,
             "{} and {expected}",
-            found.grad_norm
+            found.grad_norm()
         );
         assert_eq!(
-            (found.completions_imitated, found.completions_trained),
+            (found.completions_imitated(), found.completions_trained()),
             (1, 0)
         );
     }

@@ -11,7 +11,7 @@ pub mod version;
 
 /// Generated from `proto/tina/v1/*.proto`, where the fields are documented.
 pub mod v1 {
-    #![allow(deprecated, unreachable_pub, clippy::all, clippy::pedantic)]
+    #![allow(unreachable_pub, clippy::all, clippy::pedantic)]
     include!("generated/tina.v1.rs");
 }
 

@@ -25,8 +25,13 @@ fn train(bench: &Bench, name: &str, environment: &[(&str, &str)]) -> Vec<u8> {
     assert_eq!(steps.len(), 3);
     for step in steps {
         let learner = step.learner.unwrap();
-        assert!(learner.tokens_trained > 0);
-        assert_eq!(learner.logprob_diff_max, 0.0, "{name}, step {}", step.step);
+        assert!(learner.tokens_trained() > 0);
+        assert_eq!(
+            learner.logprob_diff_max(),
+            0.0,
+            "{name}, step {}",
+            step.step
+        );
     }
     bench.final_adapter(name)
 }

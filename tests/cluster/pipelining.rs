@@ -26,7 +26,7 @@ fn a_pipeline_runs_in_one_process_and_evaluations_leave_it_full() {
     // The second step after an evaluation was under way before it, or was sampled along with it.
     let steps = bench.steps("piped");
     for evaluated in [3, 6, 9] {
-        let staleness = steps[evaluated + 1].learner.unwrap().staleness_max;
+        let staleness = steps[evaluated + 1].learner.unwrap().staleness_max();
         assert!(staleness >= 1, "after step {evaluated}: {staleness}");
     }
 }
@@ -46,7 +46,7 @@ fn rl_never_trains_on_samples_from_before_the_end_of_sft() {
 
         for record in &bench.steps(name)[4..] {
             let rl_steps_before = record.step - 5;
-            let staleness = record.learner.unwrap().staleness_max;
+            let staleness = record.learner.unwrap().staleness_max();
             assert!(staleness <= rl_steps_before, "{name}: {record:?}");
         }
     }

@@ -75,7 +75,7 @@ fn assert_scaling_keeps_the_adapter(bench: &Bench, three: &str, settings: &[&str
 
     let steps = bench.steps("scaled");
     let mut last = steps.iter().rev().take(4);
-    assert!(last.any(|step| step.learner.unwrap().tokens_trained > 0));
+    assert!(last.any(|step| step.learner.unwrap().tokens_trained() > 0));
     let length = format!("run.steps={}", steps.len());
     options.extend(["--set", &length]);
     bench.up("undisturbed", &options).finish().summary();

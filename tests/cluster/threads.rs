@@ -64,8 +64,8 @@ fn one_three_and_sixty_four_threads_train_the_same_adapter() {
         assert_eq!(steps.len(), 2);
         for step in steps {
             let learner = step.learner.unwrap();
-            assert!(learner.tokens_trained > 0);
-            assert_eq!(learner.logprob_diff_max, 0.0, "{threads} threads");
+            assert!(learner.tokens_trained() > 0);
+            assert_eq!(learner.logprob_diff_max(), 0.0, "{threads} threads");
         }
         adapters.insert(bench.final_adapter(&name));
 

@@ -9,7 +9,7 @@ use crate::fixtures::{Bench, Role, STEPS, tina};
 
 /// Returns the mean reward of these steps.
 fn reward(steps: &[StepRecord]) -> f64 {
-    steps.iter().map(|step| step.reward_mean).sum::<f64>() / steps.len() as f64
+    steps.iter().map(|step| step.reward_mean()).sum::<f64>() / steps.len() as f64
 }
 
 #[test]
@@ -78,13 +78,14 @@ fn a_cluster_trains_and_serves_status_requests_meanwhile() {
     assert_eq!(all.len() as u64, STEPS);
     let compared = |step: &&StepRecord| {
         let metrics = step.learner.as_ref();
-        metrics.is_some_and(|metrics| metrics.tokens_trained > 0)
+        metrics.is_some_and(|metrics| metrics.tokens_trained() > 0)
     };
     assert!(all.iter().any(|step| compared(&step)));
     for step in all.iter().filter(compared) {
         let metrics = step.learner.as_ref().unwrap();
         assert_eq!(
-            metrics.logprob_diff_max, 0.0,
+            metrics.logprob_diff_max(),
+            0.0,
             "step {}: one forward",
             step.step
         );

@@ -243,7 +243,7 @@ fn slow_the_curve_covers_the_steps_before_a_resume_and_only_comes_on_request() {
 
     let first = before.curve[0];
     let steps = &bench.steps("r")[..first.step as usize];
-    let sum: f64 = steps.iter().map(|step| step.reward_mean).sum();
+    let sum: f64 = steps.iter().map(|step| step.reward_mean()).sum();
     assert_eq!(first.reward_mean, Some(sum / steps.len() as f64));
 
     let mut resumed = bench.coordinator_with("r", &[&ENDLESS[..], &small, &["--resume"]].concat());

@@ -99,7 +99,7 @@ fn replaced_groups_have_the_same_whole_rewards_in_the_metrics_and_the_export() {
 
     let all = rollouts(&bench, &["r"]);
     for step in bench.steps("r") {
-        assert!(step.groups_resampled > 0);
+        assert!(step.groups_resampled() > 0);
         let own = Vec::from_iter(all.iter().filter(|one| one["step"] == step.step));
         let mean = |pointer: &str| {
             let values = own.iter().map(|one| number(one.pointer(pointer).unwrap()));
@@ -112,8 +112,8 @@ fn replaced_groups_have_the_same_whole_rewards_in_the_metrics_and_the_export() {
             sum += reward.mean;
         }
         assert_eq!(step.rewards[2].mean, 0.5);
-        assert!((sum - step.reward_mean).abs() < 1e-9, "{step:?}");
-        assert!((mean("/reward") - step.reward_mean).abs() < 1e-9);
+        assert!((sum - step.reward_mean()).abs() < 1e-9, "{step:?}");
+        assert!((mean("/reward") - step.reward_mean()).abs() < 1e-9);
     }
 }
 

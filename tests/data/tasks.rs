@@ -126,7 +126,10 @@ fn every_reply_of_a_conversation_is_trained_on_and_nothing_else() {
             " --set sft.all_turns=false"
         };
         let summary = last_json(&bench, &format!("up t.toml {one}{off}"));
-        assert_eq!(bench.steps("t")[0].learner.unwrap().tokens_trained, tokens);
+        assert_eq!(
+            bench.steps("t")[0].learner.unwrap().tokens_trained(),
+            tokens
+        );
         assert!(summary["held_out_loss"].as_f64().unwrap() > 0.0);
     }
 }

@@ -36,8 +36,8 @@ fn assert_steps_equal_the_cpus(bench: &Bench, options: &[&str], tolerance: f64) 
     for (found, expected) in steps.iter().zip(bench.steps("cpu")) {
         let (found, expected) = (found.learner.unwrap(), expected.learner.unwrap());
         let ratios = [
-            found.teacher_kl / expected.teacher_kl,
-            found.grad_norm / expected.grad_norm,
+            found.teacher_kl() / expected.teacher_kl(),
+            found.grad_norm() / expected.grad_norm(),
         ];
         assert!(
             ratios.iter().all(|ratio| (ratio - 1.0).abs() < tolerance),

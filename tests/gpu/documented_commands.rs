@@ -72,9 +72,9 @@ fn slow_runs_on_gpus_start_as_documented() {
         let name = format!("run-{number}");
         start(&bench, command, &name, 1).finish().summary();
         let learned = bench.steps(&name)[0].learner.unwrap();
-        assert!(learned.tokens_trained > 0);
+        assert!(learned.tokens_trained() > 0);
         // The workers' and the learner's log-probs match exactly only if both run on GPUs.
-        assert_eq!(learned.logprob_diff_max, 0.0);
+        assert_eq!(learned.logprob_diff_max(), 0.0);
     }
     bench.assert_no_gpu_faults();
 }

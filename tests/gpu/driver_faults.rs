@@ -55,8 +55,8 @@ fn a_run_trains_although_the_best_algorithms_fail() {
 
     let steps = bench.steps("run").into_iter();
     let learned: Vec<_> = steps.map(|step| step.learner.unwrap()).collect();
-    assert!(learned.iter().any(|step| step.tokens_trained > 0));
-    assert!(learned.iter().all(|step| step.logprob_diff_max < 0.05));
+    assert!(learned.iter().any(|step| step.tokens_trained() > 0));
+    assert!(learned.iter().all(|step| step.logprob_diff_max() < 0.05));
     bench.assert_no_gpu_faults();
 }
 

@@ -66,6 +66,6 @@ fn any_gpu_learns_a_step() {
     assert!(ended.status.success(), "{said}");
     let steps = bench.steps("quickstart");
     let learned = steps[0].learner.as_ref().unwrap();
-    assert!(learned.tokens_trained > 0, "{learned:?}");
-    assert!(learned.logprob_diff_max < 0.1, "{learned:?}");
+    assert!(learned.tokens_trained() > 0, "{learned:?}");
+    assert!(learned.logprob_diff_max() < 0.1, "{learned:?}");
 }

@@ -280,7 +280,13 @@ fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
         said.contains("replayed decoding differs") && said.contains("plain launches"),
         "{said}"
     );
-    assert!(bench.steps("graphs")[0].learner.unwrap().logprob_diff_mean < 0.05);
+    assert!(
+        bench.steps("graphs")[0]
+            .learner
+            .unwrap()
+            .logprob_diff_mean()
+            < 0.05
+    );
 
     let forced = [
         (SPOIL, "merge_attention_splits:sign:graph"),

@@ -20,7 +20,7 @@ fn slow_a_worker_on_any_gpu_samples_for_a_learner_on_a_cpu() {
     let summary = bench.up_on_gpu("gpu", &resume).finish().summary();
     assert_eq!(summary["steps"], total);
     for step in bench.steps("gpu") {
-        let difference = step.learner.unwrap().logprob_diff_max;
+        let difference = step.learner.unwrap().logprob_diff_max();
         assert!(difference < 0.1, "{difference}");
     }
     bench.assert_no_gpu_faults();
@@ -98,9 +98,9 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
     up.finish().summary();
     let learned = bench.steps("one").into_iter();
     let learned: Vec<_> = learned.map(|step| step.learner.unwrap()).collect();
-    assert!(learned.iter().all(|step| step.logprob_diff_max == 0.0));
+    assert!(learned.iter().all(|step| step.logprob_diff_max() == 0.0));
     let last = learned.iter().rev().take(4);
-    assert!(last.map(|step| step.tokens_trained).sum::<u64>() > 0);
+    assert!(last.map(|step| step.tokens_trained()).sum::<u64>() > 0);
 
     assert!(bench.final_adapter("two") == bench.final_adapter("one"));
     bench.assert_no_gpu_faults();
@@ -149,7 +149,7 @@ fn a_model_with_four_bits_a_weight_learns_on_any_gpu() {
     bench.up_on_gpu("four-bits", &sets).finish().summary();
     let steps = bench.steps("four-bits").into_iter();
     let learned: Vec<_> = steps.map(|step| step.learner.unwrap()).collect();
-    assert!(learned.iter().all(|step| step.logprob_diff_max == 0.0));
-    assert!(learned.iter().any(|step| step.tokens_trained > 0));
+    assert!(learned.iter().all(|step| step.logprob_diff_max() == 0.0));
+    assert!(learned.iter().any(|step| step.tokens_trained() > 0));
     bench.assert_no_gpu_faults();
 }

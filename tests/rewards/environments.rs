@@ -58,13 +58,13 @@ fn slow_episodes_teach_and_neither_workers_nor_deaths_change_a_byte() {
     let steps = bench.steps("one");
     for step in &steps {
         let learner = step.learner.unwrap();
-        assert_eq!(learner.logprob_diff_max, 0.0, "step {}", step.step);
+        assert_eq!(learner.logprob_diff_max(), 0.0, "step {}", step.step);
         let names = step.rewards.iter().map(|reward| reward.name.as_str());
         assert_eq!(names.collect::<Vec<_>>(), ["environment", "length"]);
         assert_eq!(step.rewards[0].not_judged, 0);
     }
     let reward = |range: std::ops::Range<usize>| -> f64 {
-        steps[range].iter().map(|step| step.reward_mean).sum()
+        steps[range].iter().map(|step| step.reward_mean()).sum()
     };
     let (before, after) = (reward(0..2), reward(10..12));
     assert!(after > 1.5 * before, "{before} {after}");
@@ -117,7 +117,7 @@ fn a_fork_imitates_the_same_episodes_as_its_parent() {
         bench.steps("parent")[2]
             .learner
             .unwrap()
-            .completions_imitated
+            .completions_imitated()
             > 0
     );
 

@@ -72,7 +72,7 @@ fn a_judge_that_compares_numbers_teaches_what_numeric_teaches() {
         bench
             .steps("numeric")
             .iter()
-            .any(|step| step.reward_mean > 0.0)
+            .any(|step| step.reward_mean() > 0.0)
     );
     assert_eq!(bench.final_adapter("judge"), bench.final_adapter("numeric"));
     let price = judge.asked().len() as f64 * 2e-3;

@@ -114,10 +114,10 @@ fn a_kl_penalty_that_a_fork_adds_has_the_reference_model_of_the_start_of_rl() {
     let bench = Bench::new();
     train(&bench, "a", "--set sft.steps=2");
     train(&bench, "added", "--from a@4 --set algorithm.kl_beta=0.5");
-    let kl = bench.steps("added")[4].learner.unwrap().kl;
+    let kl = bench.steps("added")[4].learner.unwrap().kl();
     let base = "--from a@4 --set algorithm.kl_beta=0.5 --set algorithm.kl_reference=base";
     train(&bench, "base", base);
-    assert!(kl > 0.0 && kl != bench.steps("base")[4].learner.unwrap().kl);
+    assert!(kl > 0.0 && kl != bench.steps("base")[4].learner.unwrap().kl());
 
     // Earlier releases didn't keep the checkpoint of the end of SFT.
     let checkpoints = fs::read_dir(bench.path("runs/a/checkpoints")).unwrap();
@@ -293,7 +293,7 @@ fn a_subsampled_kl_term_is_the_same_with_two_ranks_and_in_a_replay() {
     assert!(
         steps[..4]
             .iter()
-            .any(|step| step.completions_trained < 16 && step.kl > 0.0)
+            .any(|step| step.completions_trained() < 16 && step.kl() > 0.0)
     );
 
     // The options are repeated, because `train` would give the fork its own batch size.

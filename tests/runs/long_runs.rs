@@ -74,7 +74,7 @@ fn slow_passes_that_outlast_the_progress_timeout_end_no_process() {
 
     let warnings = fs::read_to_string(bench.path("runs/r/warnings.txt")).unwrap_or_default();
     assert!(!warnings.contains("stuck"), "{warnings}");
-    let seconds = bench.steps("r")[0].seconds_learn;
+    let seconds = bench.steps("r")[0].seconds_learn();
     assert!(seconds > 1.5, "the pass took only {seconds} s; add layers");
 }
 

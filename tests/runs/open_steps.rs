@@ -66,7 +66,7 @@ fn no_open_step_is_trained_on_the_scores_from_before_an_edit_of_the_reward() {
     let highest: Vec<f64> = bench
         .steps("r")
         .iter()
-        .map(|step| step.reward_max)
+        .map(|step| step.reward_max())
         .collect();
     assert_eq!(highest, [101.0, 101.0, 1.0, 1.0, 1.0, 1.0]);
     assert_replay_gives_the_recorded_adapter(&bench);
@@ -83,7 +83,7 @@ fn a_pipeline_that_resumes_synchronously_records_the_groups_that_it_trains_on() 
     let settings = SettingsHistory::read(&journal, &bench.path("runs/r")).unwrap();
     for record in bench.steps("r") {
         let sampled = journal.batch(RoundId::train(record.step)).unwrap();
-        assert_eq!(sampled.len() as u32, 2 * (8 + record.groups_resampled));
+        assert_eq!(sampled.len() as u32, 2 * (8 + record.groups_resampled()));
 
         let groups = journal
             .trained_groups(record.step, settings.latest().unwrap())

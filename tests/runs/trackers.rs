@@ -76,7 +76,7 @@ fn a_resumed_run_continues_its_wandb_run_and_an_overwriting_one_does_not() {
         .iter()
         .filter_map(|call| call["log"]["train/reward"].as_f64());
     let recorded = bench.steps("a");
-    assert!(rewards.eq(recorded.iter().map(|step| step.reward_mean)));
+    assert!(rewards.eq(recorded.iter().map(|step| step.reward_mean())));
     let init = &calls[0]["init"];
     assert_eq!(init["name"], "a");
     assert_eq!(init["project"], "tina");

@@ -72,7 +72,7 @@ fn advantages_per_token_train_without_any_reward_and_are_replayed_from_the_journ
         bench
             .steps("a")
             .iter()
-            .all(|step| step.learner.unwrap().grad_norm > 0.0)
+            .all(|step| step.learner.unwrap().grad_norm() > 0.0)
     );
 
     let journal = JournalReader::open(&bench.path("runs/a/run.db"))

@@ -117,7 +117,7 @@ impl Run {
         assert_eq!(self.printed_notes(), [""; 0], "{log}");
         let steps = self.bench.steps("a");
         let rewards = steps.iter().filter(|step| !step.rewards.is_empty());
-        let rewards: Vec<f64> = rewards.map(|step| step.reward_mean).collect();
+        let rewards: Vec<f64> = rewards.map(|step| step.reward_mean()).collect();
         assert!(rewards.last() > rewards.first(), "it must learn:\n{log}");
     }
 

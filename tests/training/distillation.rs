@@ -42,7 +42,7 @@ fn a_teacher_behind_a_server_gives_the_bytes_of_one_that_the_learner_loads() {
         run.finish().summary();
         let records = bench.steps(name);
         let learner = records[0].learner.unwrap();
-        assert!(learner.teacher_kl > 0.0 && learner.grad_norm > 0.0);
+        assert!(learner.teacher_kl() > 0.0 && learner.grad_norm() > 0.0);
     }
     assert!(bench.final_adapter("loaded") == bench.final_adapter("asked"));
 }
@@ -69,8 +69,8 @@ pub(super) fn step_with_itself_as_teacher(bench: &Bench, more: &[&str]) -> StepM
 #[test]
 fn a_server_s_log_probs_are_compared_at_the_same_temperature() {
     let learner = step_with_itself_as_teacher(&Bench::new(), &[]);
-    assert_eq!((learner.teacher_kl, learner.grad_norm), (0.0, 0.0));
-    assert!(learner.tokens_trained > 0);
+    assert_eq!((learner.teacher_kl(), learner.grad_norm()), (0.0, 0.0));
+    assert!(learner.tokens_trained() > 0);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_policy_may_sample_padding_ids_that_its_teacher_lacks() {
         let summary = run.finish().summary();
         let learner = bench.steps(name)[0].learner.unwrap();
         assert!(
-            learner.teacher_kl > least_kl && learner.grad_norm > 0.0,
+            learner.teacher_kl() > least_kl && learner.grad_norm() > 0.0,
             "{learner:?}"
         );
         assert_eq!(summary["teacher_kl"]["last_step"], 1);

@@ -43,7 +43,7 @@ fn train(bench: &Bench, name: &str, settings: &str) -> Vec<StepMetrics> {
 fn the_divergence_falls_and_a_resume_with_two_ranks_gives_the_same_adapter() {
     let bench = bench();
     let steps = train(&bench, "whole", PURE);
-    assert!(steps[5].teacher_kl < steps[0].teacher_kl, "{steps:?}");
+    assert!(steps[5].teacher_kl() < steps[0].teacher_kl(), "{steps:?}");
 
     train(&bench, "resumed", &format!("{PURE} --stop-after=3"));
     train(
@@ -63,7 +63,7 @@ fn pipelined_steps_with_rewards_and_a_constraint_are_replayed_from_the_journal()
     assert!(
         steps
             .iter()
-            .all(|step| step.teacher_kl > 0.0 && !step.skipped)
+            .all(|step| step.teacher_kl() > 0.0 && !step.skipped())
     );
 
     fs::remove_dir_all(bench.path("runs/a/checkpoints")).unwrap();
@@ -86,7 +86,7 @@ fn tokens_that_a_constraint_forbids_are_not_compared() {
         train(&bench, &format!("top{k}"), &settings)[0]
     });
 
-    assert!(one.teacher_kl < 0.99 * three.teacher_kl);
-    assert!((three.teacher_kl / all.teacher_kl - 1.0).abs() < 1e-4);
-    assert!((three.grad_norm / all.grad_norm - 1.0).abs() < 1e-3);
+    assert!(one.teacher_kl() < 0.99 * three.teacher_kl());
+    assert!((three.teacher_kl() / all.teacher_kl() - 1.0).abs() < 1e-4);
+    assert!((three.grad_norm() / all.grad_norm() - 1.0).abs() < 1e-3);
 }

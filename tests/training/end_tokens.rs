@@ -151,7 +151,7 @@ fn a_base_model_still_stops_after_sft_and_so_does_its_export() {
     let fork = "up run.toml --from runs/base@1 --set run.name=fork --json";
     assert_eq!(run(&bench, fork).summary()["accuracy_after"], 1.0);
     for name in ["base", "fork"] {
-        let loss = bench.steps(name)[1].learner.as_ref().unwrap().loss;
+        let loss = bench.steps(name)[1].learner.as_ref().unwrap().loss();
         assert!(loss < 0.01, "{name}: {loss}");
     }
 
@@ -200,7 +200,7 @@ fn a_run_that_began_with_an_untrained_end_token_keeps_it_until_a_fork_replaces_i
         &format!("{fork}=new --set sampling.end_token=<|endoftext|>"),
     );
 
-    let loss = |name| bench.steps(name)[3].learner.as_ref().unwrap().loss;
+    let loss = |name| bench.steps(name)[3].learner.as_ref().unwrap().loss();
     assert!(loss("kept") > 1.0, "{}", loss("kept"));
     assert!(loss("new") < 0.5 * loss("kept"), "{}", loss("new"));
 }
@@ -236,7 +236,7 @@ fn a_chat_models_end_token_counts_as_that_of_its_student() {
         ("top", "--set teacher.top_k=200", 22.6),
     ] {
         run(&bench, &format!("{up} --set run.name={name} {more}"));
-        let mean = bench.steps(name)[0].learner.as_ref().unwrap().teacher_kl;
+        let mean = bench.steps(name)[0].learner.as_ref().unwrap().teacher_kl();
         assert!((mean - first / 2.0).abs() < 0.5, "{name}: {mean}");
     }
 }

@@ -56,7 +56,7 @@ fn train(bench: &Bench, name: &str, settings: &str) -> Vec<StepMetrics> {
 fn has_explored(steps: &[StepMetrics]) -> bool {
     steps
         .iter()
-        .any(|step| step.completions_imitated > 0 && step.entropy_coef > 0.0)
+        .any(|step| step.completions_imitated() > 0 && step.entropy_coef() > 0.0)
 }
 
 #[test]
@@ -96,11 +96,12 @@ fn a_fork_imitates_its_parent_unless_the_task_has_changed() {
         "algorithm.self_imitation=0 algorithm.entropy_bonus=0 --stop-after=2",
     );
     assert_eq!(
-        (plain[1].completions_imitated, plain[1].entropy_coef),
+        (plain[1].completions_imitated(), plain[1].entropy_coef()),
         (0, 0.0)
     );
     let imitated = |name, change| {
-        train(&bench, name, &format!("--from=a@2 --stop-after=3 {change}"))[2].completions_imitated
+        train(&bench, name, &format!("--from=a@2 --stop-after=3 {change}"))[2]
+            .completions_imitated()
     };
 
     assert!(imitated("warmer", "sampling.temperature=1.3") > 0);
@@ -121,7 +122,11 @@ fn the_bonus_spreads_a_collapsed_policy_without_any_reward() {
     write_reward(&bench, "0.0");
     let settings =
         "lora.init_from=runs/a/adapters/latest learner.lr=3e-3 learner.full_entropy=true";
-    let entropies = Vec::from_iter(train(&bench, "b", settings).iter().map(|step| step.entropy));
+    let entropies = Vec::from_iter(
+        train(&bench, "b", settings)
+            .iter()
+            .map(|step| step.entropy()),
+    );
     assert!(entropies[5] > 1.2 * entropies[0], "{entropies:?}");
 }
 
@@ -135,13 +140,17 @@ fn assert_gradient_is_that_of_the_cpu(bench: &Bench, device: &str, tolerance: f6
     );
     let found = train(bench, "other", &fork)[2];
     assert_eq!(
-        (found.completions_imitated, found.entropy_coef),
-        (expected.completions_imitated, expected.entropy_coef)
+        (found.completions_imitated(), found.entropy_coef()),
+        (expected.completions_imitated(), expected.entropy_coef())
     );
     // Another backend rounds differently, whereas a fork on the CPU would give the same bits.
-    assert_ne!(found.grad_norm, expected.grad_norm, "{device} wasn't used");
+    assert_ne!(
+        found.grad_norm(),
+        expected.grad_norm(),
+        "{device} wasn't used"
+    );
     assert!(
-        (found.grad_norm / expected.grad_norm - 1.0).abs() < tolerance,
+        (found.grad_norm() / expected.grad_norm() - 1.0).abs() < tolerance,
         "{found:?} {expected:?}"
     );
 }

@@ -80,7 +80,7 @@ fn recompute(journal: &rusqlite::Connection, record: &StepRecord, settings: &str
     let mut metrics = Metrics::from(DEFINITIONS.map(|(name, query)| (name, select(query))));
     let variance = select("avg(reward * reward) - avg(reward) * avg(reward) FROM c");
     metrics.insert("reward_std", variance.map(f64::sqrt));
-    let rate = metrics["tokens_sampled"].map(|tokens| tokens / record.seconds_sample_own);
+    let rate = metrics["tokens_sampled"].map(|tokens| tokens / record.seconds_sample_own());
     metrics.insert("tokens_per_second", rate);
     let batch_mean = settings
         .contains("max_resamples")
@@ -94,28 +94,21 @@ fn recompute(journal: &rusqlite::Connection, record: &StepRecord, settings: &str
         "total(length) FROM batch WHERE {has_kl} OR NOT is_flat"
     ));
     let is_trained = trained > Some(0.0);
-    assert_eq!(learner.entropy > 0.0, is_trained);
+    assert_eq!(learner.entropy > Some(0.0), is_trained);
     metrics.insert("learner.tokens_trained", trained);
-    metrics.insert("learner.entropy", is_trained.then_some(learner.entropy));
+    metrics.insert("learner.entropy", learner.entropy);
     metrics.insert(
         "learner.ratio_mean",
-        is_trained.then_some(learner.ratio_mean),
+        is_trained.then_some(learner.ratio_mean()),
     );
-    metrics.insert("learner.kl", has_kl.then_some(learner.kl));
+    metrics.insert("learner.kl", has_kl.then_some(learner.kl()));
     metrics.insert("learner.teacher_kl", None);
-    let saving = Some(learner.seconds_checkpoint).filter(|seconds| *seconds > 0.0);
+    let saving = learner.seconds_checkpoint.filter(|seconds| *seconds > 0.0);
     metrics.insert("learner.seconds_checkpoint", saving);
     metrics
 }
 
 fn from_json(step: &Value, name: &str) -> Option<f64> {
-    if step["unmeasured"]
-        .as_array()
-        .unwrap()
-        .contains(&name.into())
-    {
-        return None;
-    }
     step.pointer(&format!("/{}", name.replace('.', "/")))
         .unwrap()
         .as_f64()
@@ -217,9 +210,6 @@ fn compare_everywhere(settings: &str) -> Vec<Metrics> {
                 );
             }
         }
-        assert!(dashboard["steps"][index]["learner"]["entropy"].is_number());
-        let entropy = &status["tail"][index]["learner"]["entropy"];
-        assert_eq!(entropy.is_null(), metrics["learner.entropy"].is_none());
         all.push(metrics);
     }
 
@@ -243,7 +233,10 @@ fn assert_time_is_counted_once(records: &[StepRecord]) {
         .filter(|span| span.kind() == SpanKind::Sample)
         .map(|span| span.end - span.start)
         .sum();
-    let own: f64 = records.iter().map(|record| record.seconds_sample_own).sum();
+    let own: f64 = records
+        .iter()
+        .map(|record| record.seconds_sample_own())
+        .sum();
     assert!((own - busy).abs() < 1e-4, "{own} s of {busy} s");
 }
 
@@ -317,7 +310,7 @@ fn the_summary_status_has_the_latest_figures_and_no_history() {
         let summary = short.summary.unwrap();
         assert_eq!(
             summary.reward_mean,
-            full.tail.last().map(|step| step.reward_mean)
+            full.tail.last().map(|step| step.reward_mean())
         );
         assert_eq!(summary.eval_accuracy, Some(full.evals[0].accuracy));
         assert_eq!(summary.healthy_workers + summary.unhealthy_workers, 1);

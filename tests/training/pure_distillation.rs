@@ -129,9 +129,7 @@ fn bare_prompts_are_all_trained_on_and_nothing_is_evaluated() {
     let status = json(&bench, "status runs/student --json");
     assert_eq!(status["evals"], serde_json::json!([]));
     let step = &status["tail"][2];
-    let unmeasured = step["unmeasured"].as_array().unwrap();
-    assert!(unmeasured.contains(&"reward_mean".into()), "{step}");
-    assert!(step["reward_mean"] == 0.0 && step["accuracy"].is_null());
+    assert!(step["reward_mean"].is_null() && step["accuracy"].is_null());
     assert_eq!(step["learner"]["completions_trained"], 10);
     assert!(step["learner"]["grad_norm"].as_f64() > Some(0.0));
 
@@ -211,8 +209,8 @@ fn only_rows_with_answers_are_held_out_and_measured() {
     );
     for step in bench.steps("student") {
         let learner = step.learner.unwrap();
-        assert_eq!(learner.completions_trained, 10);
-        assert!(learner.grad_norm > 0.0);
+        assert_eq!(learner.completions_trained(), 10);
+        assert!(learner.grad_norm() > 0.0);
     }
 
     // A row without an answer is no bad row.

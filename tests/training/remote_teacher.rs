@@ -58,8 +58,8 @@ fn compare_with_local_teacher(settings: &[&str]) {
     let local = bench.steps("local")[0].learner.unwrap();
     let remote = bench.steps("remote")[0].learner.unwrap();
     for (expected, found) in [
-        (local.teacher_kl, remote.teacher_kl),
-        (local.grad_norm, remote.grad_norm),
+        (local.teacher_kl(), remote.teacher_kl()),
+        (local.grad_norm(), remote.grad_norm()),
     ] {
         assert!(
             (found - expected).abs() < 1e-4 * expected,
@@ -101,8 +101,12 @@ fn slow_the_policy_is_compared_with_a_server_at_temperature_1() {
     let bench = Bench::new();
     let learner =
         super::distillation::step_with_itself_as_teacher(&bench, &["--set=teacher.top_k=8"]);
-    assert!(learner.tokens_trained > 0);
-    assert!(learner.teacher_kl.abs() < 1e-6, "{}", learner.teacher_kl);
+    assert!(learner.tokens_trained() > 0);
+    assert!(
+        learner.teacher_kl().abs() < 1e-6,
+        "{}",
+        learner.teacher_kl()
+    );
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn the_kl_penalty_is_relative_to_the_initial_adapter_on_any_number_of_ranks() {
     ];
     let first_kl = |name, set| {
         train(&bench, name, &[], &[&common[..], &[set]].concat());
-        bench.steps(name)[0].learner.unwrap().kl
+        bench.steps(name)[0].learner.unwrap().kl()
     };
     assert!(first_kl("base", "algorithm.kl_reference=base") > 0.1);
     assert_eq!(first_kl("one", "learner.ranks=1"), 0.0);
@@ -132,7 +132,10 @@ const DEFAULT_CONSTANT_RATE: &str = "learner={warmup_steps=0, min_lr_ratio=1.0}"
 
 fn rates(bench: &Bench, name: &str) -> Vec<f64> {
     let steps = bench.steps(name);
-    steps.iter().map(|step| step.learner.unwrap().lr).collect()
+    steps
+        .iter()
+        .map(|step| step.learner.unwrap().lr())
+        .collect()
 }
 
 #[test]

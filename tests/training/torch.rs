@@ -178,7 +178,10 @@ fn every_process_of_a_pipelined_run_falls_back_to_f32_and_tells_the_user() {
     assert!(all.contains("on another rank"), "{all}");
     for step in bench.steps("overflow") {
         let metrics = step.learner.unwrap();
-        assert!(!metrics.skipped && metrics.grad_norm > 0.0, "{metrics:?}");
+        assert!(
+            !metrics.skipped() && metrics.grad_norm() > 0.0,
+            "{metrics:?}"
+        );
     }
 }
 

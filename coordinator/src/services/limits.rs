@@ -400,8 +400,8 @@ mod tests {
         let result = || v1::StepResult {
             probe_logprobs: vec![-0.5; 3],
             metrics: Some(v1::StepMetrics {
-                loss: -0.1,
-                kl: -1e-9,
+                loss: Some(-0.1),
+                kl: Some(-1e-9),
                 ..Default::default()
             }),
             ..Default::default()
@@ -415,17 +415,17 @@ mod tests {
             (|r| r.probe_logprobs[1] = f32::NAN, "probe is NaN"),
             (|r| r.probe_logprobs[1] = f32::NEG_INFINITY, "probe is -inf"),
             (|r| r.probe_logprobs.push(0.0), "4 log-probs"),
-            (|r| metrics(r).loss = f64::NAN, "loss is NaN"),
+            (|r| metrics(r).loss = Some(f64::NAN), "loss is NaN"),
             (
-                |r| metrics(r).grad_norm = f64::INFINITY,
+                |r| metrics(r).grad_norm = Some(f64::INFINITY),
                 "learner.grad_norm is inf",
             ),
             (
-                |r| metrics(r).seconds_total = -1.0,
+                |r| metrics(r).seconds_total = Some(-1.0),
                 "learner.seconds_total is -1",
             ),
             (
-                |r| metrics(r).teacher_kl = f64::NAN,
+                |r| metrics(r).teacher_kl = Some(f64::NAN),
                 "learner.teacher_kl is NaN",
             ),
         ];

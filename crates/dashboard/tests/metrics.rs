@@ -149,7 +149,6 @@ async fn no_output_takes_an_absent_metric_for_zero() {
     run.flush().await;
     let status = status_of(&run);
     let status_json = json::status(&status);
-    let unmeasured = status_json["tail"][0]["unmeasured"].as_array().unwrap();
     let events = tensorboard_events(&run).await;
 
     let (api, _) = runs(run.folder.path());
@@ -158,11 +157,7 @@ async fn no_output_takes_an_absent_metric_for_zero() {
     let (_, prometheus) = get(&url, "/metrics", "").await;
 
     for metric in Metric::ALL {
-        let is_null = from_json(&status_json, "tail", metric).is_none();
-        assert!(
-            is_null || unmeasured.contains(&metric.name().into()),
-            "{metric:?}"
-        );
+        assert_eq!(from_json(&status_json, "tail", metric), None, "{metric:?}");
 
         let sample = format!("tina_{} NaN", metric.prometheus_name());
         assert!(prometheus.lines().any(|line| line == sample), "{sample}");

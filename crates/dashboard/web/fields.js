@@ -93,8 +93,6 @@ function numericFields(records) {
  * @param {string[]} keys
  */
 function readField(record, keys) {
-  if (record.unmeasured?.includes(keys.join('.'))) return null;
-
   let value = record;
   for (const key of keys) {
     value = Array.isArray(value) ? value.find((item, index) => itemName(item, index) === key) : value?.[key];

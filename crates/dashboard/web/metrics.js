@@ -85,9 +85,9 @@ const samplingSeconds = (/** @type {any} */ step) => step.seconds_sample_own || 
 /** These fields of breakdowns are fractions, and are drawn as percentages like the declared ones. */
 const FRACTION_FIELDS = /(pass_at_k\[\d+\]\.value|\.accuracy|[._]share|_fraction)$/;
 
-/** @param {{ seconds_sample: number, workers: { slot_seconds: number }[] }} step */
+/** @param {{ seconds_sample: number | null, workers: { slot_seconds: number }[] }} step */
 function meanSlotsInUse(step) {
-  if (!(step.seconds_sample > 0)) return null;
+  if (!step.seconds_sample) return null;
   return step.workers.reduce((sum, worker) => sum + worker.slot_seconds, 0) / samplingSeconds(step);
 }
 

@@ -1,44 +1,17 @@
 //! Writes records as `--json` and the dashboard's API promise them.
 //!
-//! The fields are those of [`wire`], with its placeholders and its list `unmeasured`. A
-//! metric without a field there gets one here, which is null if it wasn't measured.
+//! Every metric of a step has a field, which is null if it wasn't measured.
 
 use serde_json::{Map, Value, json};
 use tina_proto::v1;
 
 use crate::{Metric, Metrics, Source, StepRecord, wire};
 
-/// These are null in a step in which nothing was scored.
-const OF_SCORES: [Metric; 4] = [
-    Metric::RewardMean,
-    Metric::RewardStd,
-    Metric::RewardMin,
-    Metric::RewardMax,
-];
-
-/// `tina status` has null for these if there was no token to average over. Other JSON has a number,
-/// which scripts may rely on.
-const OF_TRAINED_TOKENS: [Metric; 8] = [
-    Metric::Entropy,
-    Metric::RatioMean,
-    Metric::RatioMax,
-    Metric::ClipFraction,
-    Metric::EffectiveSampleShare,
-    Metric::CorrectedFraction,
-    Metric::LogprobDiffMean,
-    Metric::LogprobDiffMax,
-];
-
 pub fn step(record: &StepRecord) -> Value {
     let mut json = json!(v1::StepRecord::from(record.clone()));
     add_other_metrics(&mut json, Source::Coordinator, &record.metrics);
     add_other_metrics(&mut json["learner"], Source::Learner, &record.metrics);
 
-    if record.is_unscored() {
-        for metric in OF_SCORES {
-            json[metric.field_name()] = Value::Null;
-        }
-    }
     for (index, reward) in record.rewards.iter().enumerate() {
         if reward.scored == Some(0) {
             json["rewards"][index]["mean"] = Value::Null;
@@ -65,18 +38,9 @@ pub fn eval(record: &v1::EvalRecord) -> Value {
 
 pub fn status(status: &v1::RunStatus) -> Value {
     let mut json = json!(status);
-    json["tail"] = wire::recent_steps(status).map(step_in_status).collect();
+    let steps = wire::recent_steps(status);
+    json["tail"] = steps.map(|record| step(&record)).collect();
     json["evals"] = status.evals.iter().map(eval).collect();
-    json
-}
-
-fn step_in_status(record: StepRecord) -> Value {
-    let mut json = step(&record);
-    if record.amount(Metric::TokensTrained) == 0.0 {
-        for metric in OF_TRAINED_TOKENS {
-            json["learner"][metric.field_name()] = json!(record.get(metric));
-        }
-    }
     json
 }
 

@@ -130,7 +130,7 @@ fn the_page_is_what_the_declarations_give() {
 #[test]
 fn every_field_in_json_is_described() {
     // These identify a record, contain other fields, or are described in the introduction.
-    let mut known = vec!["step", "version", "learner", "unmeasured", "evals.step"];
+    let mut known = vec!["step", "version", "learner", "evals.step"];
     known.extend(["precedes_change", "evals.superseded"]);
     known.extend(Metric::ALL.map(Metric::name));
     known.extend(BREAKDOWNS.iter().flat_map(|breakdown| breakdown.names));

@@ -1,146 +1,159 @@
 //! Converts metrics to and from the messages of `tina.v1`.
 //!
-//! The metrics that have a field there keep it. Most of those fields can't be unset, so an absent
-//! metric holds a placeholder, and is listed in `unmeasured`. All other metrics travel by name, in
+//! A metric that has a field there is unset if it wasn't measured. All other metrics travel by name, in
 //! `other_metrics`, so a new metric needs nothing here.
 
 use tina_proto::v1;
 
 use crate::{InvalidMetric, Metric, Metrics, Source, StepRecord};
 
-/// In SFT there is no sampling policy to compare with, and these fields have always held 1.
-const RATIOS: [Metric; 3] = [
-    Metric::RatioMean,
-    Metric::RatioMax,
-    Metric::EffectiveSampleShare,
-];
-
 /// A field of a message that holds a metric.
-enum Field<'a> {
-    Double(&'a mut f64),
-    Uint32(&'a mut u32),
-    Uint64(&'a mut u64),
-    Bool(&'a mut bool),
-    Optional(&'a mut Option<f64>),
+trait Field {
+    fn read(&self) -> Option<f64>;
+    fn write(&mut self, value: f64);
 }
 
-impl Field<'_> {
+impl Field for f64 {
     fn read(&self) -> Option<f64> {
-        match self {
-            Self::Double(field) => Some(**field),
-            Self::Uint32(field) => Some(f64::from(**field)),
-            Self::Uint64(field) => Some(**field as f64),
-            Self::Bool(field) => Some(f64::from(**field)),
-            Self::Optional(field) => **field,
-        }
+        Some(*self)
     }
 
-    fn write(self, value: f64) {
-        match self {
-            Self::Double(field) => *field = value,
-            Self::Uint32(field) => *field = value as u32,
-            Self::Uint64(field) => *field = value as u64,
-            Self::Bool(field) => *field = value != 0.0,
-            Self::Optional(field) => *field = Some(value),
-        }
+    fn write(&mut self, value: f64) {
+        *self = value;
     }
 }
 
-/// Returns the fields in the order in which `unmeasured` lists them.
-#[rustfmt::skip]
-fn step_fields(step: &mut v1::StepRecord) -> Vec<(Metric, Field<'_>)> {
-    use Field::{Bool, Double, Optional, Uint32, Uint64};
+impl Field for u32 {
+    fn read(&self) -> Option<f64> {
+        Some(f64::from(*self))
+    }
 
+    fn write(&mut self, value: f64) {
+        *self = value as u32;
+    }
+}
+
+impl Field for u64 {
+    fn read(&self) -> Option<f64> {
+        Some(*self as f64)
+    }
+
+    fn write(&mut self, value: f64) {
+        *self = value as u64;
+    }
+}
+
+impl Field for bool {
+    fn read(&self) -> Option<f64> {
+        Some(f64::from(*self))
+    }
+
+    fn write(&mut self, value: f64) {
+        *self = value != 0.0;
+    }
+}
+
+impl<T: Field + Default> Field for Option<T> {
+    fn read(&self) -> Option<f64> {
+        self.as_ref()?.read()
+    }
+
+    fn write(&mut self, value: f64) {
+        self.get_or_insert_default().write(value);
+    }
+}
+
+type Fields<'a> = Vec<(Metric, &'a mut dyn Field)>;
+
+#[rustfmt::skip]
+fn step_fields(step: &mut v1::StepRecord) -> Fields<'_> {
     let learner = step.learner.get_or_insert_default();
     vec![
-        (Metric::RewardMean, Double(&mut step.reward_mean)),
-        (Metric::RewardStd, Double(&mut step.reward_std)),
-        (Metric::RewardMin, Double(&mut step.reward_min)),
-        (Metric::RewardMax, Double(&mut step.reward_max)),
-        (Metric::UnscoredShare, Double(&mut step.unscored_share)),
-        (Metric::GroupsWithoutSignal, Double(&mut step.groups_without_signal)),
-        (Metric::CompletionTokensMean, Double(&mut step.completion_tokens_mean)),
-        (Metric::TruncatedShare, Double(&mut step.truncated_share)),
-        (Metric::SecondsSample, Double(&mut step.seconds_sample)),
-        (Metric::SecondsScore, Double(&mut step.seconds_score)),
-        (Metric::StalenessMean, Double(&mut learner.staleness_mean)),
-        (Metric::StalenessMax, Uint64(&mut learner.staleness_max)),
-        (Metric::RatioMean, Double(&mut learner.ratio_mean)),
-        (Metric::RatioMax, Double(&mut learner.ratio_max)),
-        (Metric::ClipFraction, Double(&mut learner.clip_fraction)),
-        (Metric::EffectiveSampleShare, Double(&mut learner.effective_sample_share)),
-        (Metric::CorrectedFraction, Double(&mut learner.corrected_fraction)),
-        (Metric::LogprobDiffMean, Double(&mut learner.logprob_diff_mean)),
-        (Metric::LogprobDiffMax, Double(&mut learner.logprob_diff_max)),
-        (Metric::Entropy, Double(&mut learner.entropy)),
-        (Metric::Kl, Double(&mut learner.kl)),
-        (Metric::TeacherKl, Double(&mut learner.teacher_kl)),
-        (Metric::Loss, Double(&mut learner.loss)),
-        (Metric::CompletionsImitated, Uint32(&mut learner.completions_imitated)),
-        (Metric::EntropyCoef, Double(&mut learner.entropy_coef)),
-        (Metric::CompletionTokensMax, Uint32(&mut step.completion_tokens_max)),
-        (Metric::TokensPerSecond, Double(&mut step.tokens_per_second)),
-        (Metric::SecondsSampleOwn, Double(&mut step.seconds_sample_own)),
-        (Metric::SamplingWithExtraWorker, Double(&mut step.sampling_with_extra_worker)),
-        (Metric::SecondsCheckpoint, Double(&mut learner.seconds_checkpoint)),
-        (Metric::PeakRssBytes, Uint64(&mut learner.peak_rss_bytes)),
-        (Metric::TokensSampled, Uint64(&mut step.tokens_sampled)),
-        (Metric::GroupsResampled, Uint32(&mut step.groups_resampled)),
-        (Metric::GroupsOutdated, Uint32(&mut step.groups_outdated)),
-        (Metric::SecondsLearn, Double(&mut step.seconds_learn)),
-        (Metric::SecondsSync, Double(&mut step.seconds_sync)),
-        (Metric::SecondsTotal, Double(&mut step.seconds_total)),
-        (Metric::SecondsCoordinator, Double(&mut step.seconds_coordinator)),
-        (Metric::SecondsLearnerWait, Double(&mut step.seconds_learner_wait)),
-        (Metric::SecondsRolloutWait, Double(&mut step.seconds_rollout_wait)),
-        (Metric::CostUsd, Double(&mut step.cost_usd)),
-        (Metric::GradNorm, Double(&mut learner.grad_norm)),
-        (Metric::Lr, Double(&mut learner.lr)),
-        (Metric::Skipped, Bool(&mut learner.skipped)),
-        (Metric::TokensTrained, Uint64(&mut learner.tokens_trained)),
-        (Metric::TokensForwarded, Uint64(&mut learner.tokens_forwarded)),
-        (Metric::CompletionsTrained, Uint32(&mut learner.completions_trained)),
-        (Metric::SecondsForward, Double(&mut learner.seconds_forward)),
-        (Metric::SecondsBackward, Double(&mut learner.seconds_backward)),
-        (Metric::SecondsOptimizer, Double(&mut learner.seconds_optimizer)),
-        (Metric::SecondsPublish, Double(&mut learner.seconds_publish)),
-        (Metric::LearnerSeconds, Double(&mut learner.seconds_total)),
-        (Metric::HeldOutLoss, Optional(&mut learner.held_out_loss)),
-        (Metric::PolicyChange, Optional(&mut step.policy_change)),
-        (Metric::Accuracy, Optional(&mut step.accuracy)),
-        (Metric::AccuracyUntruncated, Optional(&mut step.accuracy_untruncated)),
-        (Metric::GroupsAllCorrect, Optional(&mut step.groups_all_correct)),
-        (Metric::GroupsAllWrong, Optional(&mut step.groups_all_wrong)),
-        (Metric::GroupsIdentical, Optional(&mut step.groups_identical)),
-        (Metric::BatchRewardMean, Optional(&mut step.batch_reward_mean)),
+        (Metric::RewardMean, &mut step.reward_mean),
+        (Metric::RewardStd, &mut step.reward_std),
+        (Metric::RewardMin, &mut step.reward_min),
+        (Metric::RewardMax, &mut step.reward_max),
+        (Metric::UnscoredShare, &mut step.unscored_share),
+        (Metric::GroupsWithoutSignal, &mut step.groups_without_signal),
+        (Metric::CompletionTokensMean, &mut step.completion_tokens_mean),
+        (Metric::TruncatedShare, &mut step.truncated_share),
+        (Metric::SecondsSample, &mut step.seconds_sample),
+        (Metric::SecondsScore, &mut step.seconds_score),
+        (Metric::StalenessMean, &mut learner.staleness_mean),
+        (Metric::StalenessMax, &mut learner.staleness_max),
+        (Metric::RatioMean, &mut learner.ratio_mean),
+        (Metric::RatioMax, &mut learner.ratio_max),
+        (Metric::ClipFraction, &mut learner.clip_fraction),
+        (Metric::EffectiveSampleShare, &mut learner.effective_sample_share),
+        (Metric::CorrectedFraction, &mut learner.corrected_fraction),
+        (Metric::LogprobDiffMean, &mut learner.logprob_diff_mean),
+        (Metric::LogprobDiffMax, &mut learner.logprob_diff_max),
+        (Metric::Entropy, &mut learner.entropy),
+        (Metric::Kl, &mut learner.kl),
+        (Metric::TeacherKl, &mut learner.teacher_kl),
+        (Metric::Loss, &mut learner.loss),
+        (Metric::CompletionsImitated, &mut learner.completions_imitated),
+        (Metric::EntropyCoef, &mut learner.entropy_coef),
+        (Metric::CompletionTokensMax, &mut step.completion_tokens_max),
+        (Metric::TokensPerSecond, &mut step.tokens_per_second),
+        (Metric::SecondsSampleOwn, &mut step.seconds_sample_own),
+        (Metric::SamplingWithExtraWorker, &mut step.sampling_with_extra_worker),
+        (Metric::SecondsCheckpoint, &mut learner.seconds_checkpoint),
+        (Metric::PeakRssBytes, &mut learner.peak_rss_bytes),
+        (Metric::TokensSampled, &mut step.tokens_sampled),
+        (Metric::GroupsResampled, &mut step.groups_resampled),
+        (Metric::GroupsOutdated, &mut step.groups_outdated),
+        (Metric::SecondsLearn, &mut step.seconds_learn),
+        (Metric::SecondsSync, &mut step.seconds_sync),
+        (Metric::SecondsTotal, &mut step.seconds_total),
+        (Metric::SecondsCoordinator, &mut step.seconds_coordinator),
+        (Metric::SecondsLearnerWait, &mut step.seconds_learner_wait),
+        (Metric::SecondsRolloutWait, &mut step.seconds_rollout_wait),
+        (Metric::CostUsd, &mut step.cost_usd),
+        (Metric::GradNorm, &mut learner.grad_norm),
+        (Metric::Lr, &mut learner.lr),
+        (Metric::Skipped, &mut learner.skipped),
+        (Metric::TokensTrained, &mut learner.tokens_trained),
+        (Metric::TokensForwarded, &mut learner.tokens_forwarded),
+        (Metric::CompletionsTrained, &mut learner.completions_trained),
+        (Metric::SecondsForward, &mut learner.seconds_forward),
+        (Metric::SecondsBackward, &mut learner.seconds_backward),
+        (Metric::SecondsOptimizer, &mut learner.seconds_optimizer),
+        (Metric::SecondsPublish, &mut learner.seconds_publish),
+        (Metric::LearnerSeconds, &mut learner.seconds_total),
+        (Metric::HeldOutLoss, &mut learner.held_out_loss),
+        (Metric::PolicyChange, &mut step.policy_change),
+        (Metric::Accuracy, &mut step.accuracy),
+        (Metric::AccuracyUntruncated, &mut step.accuracy_untruncated),
+        (Metric::GroupsAllCorrect, &mut step.groups_all_correct),
+        (Metric::GroupsAllWrong, &mut step.groups_all_wrong),
+        (Metric::GroupsIdentical, &mut step.groups_identical),
+        (Metric::BatchRewardMean, &mut step.batch_reward_mean),
     ]
 }
 
 #[rustfmt::skip]
-fn eval_fields(eval: &mut v1::EvalRecord) -> Vec<(Metric, Field<'_>)> {
-    use Field::{Double, Uint32, Uint64};
-
+fn eval_fields(eval: &mut v1::EvalRecord) -> Fields<'_> {
     vec![
-        (Metric::EvalAccuracy, Double(&mut eval.accuracy)),
-        (Metric::EvalAccuracyLow, Double(&mut eval.accuracy_low)),
-        (Metric::EvalAccuracyHigh, Double(&mut eval.accuracy_high)),
-        (Metric::EvalCompletionTokensMean, Double(&mut eval.completion_tokens_mean)),
-        (Metric::EvalTruncatedShare, Double(&mut eval.truncated_share)),
-        (Metric::EvalUnscored, Uint32(&mut eval.not_judged)),
-        (Metric::EvalUnscoredShare, Double(&mut eval.unscored_share)),
-        (Metric::EvalExamples, Uint32(&mut eval.problems)),
-        (Metric::EvalSamples, Uint32(&mut eval.samples)),
-        (Metric::EvalSeconds, Double(&mut eval.seconds)),
-        (Metric::EvalTokens, Uint64(&mut eval.tokens)),
+        (Metric::EvalAccuracy, &mut eval.accuracy),
+        (Metric::EvalAccuracyLow, &mut eval.accuracy_low),
+        (Metric::EvalAccuracyHigh, &mut eval.accuracy_high),
+        (Metric::EvalCompletionTokensMean, &mut eval.completion_tokens_mean),
+        (Metric::EvalTruncatedShare, &mut eval.truncated_share),
+        (Metric::EvalUnscored, &mut eval.not_judged),
+        (Metric::EvalUnscoredShare, &mut eval.unscored_share),
+        (Metric::EvalExamples, &mut eval.problems),
+        (Metric::EvalSamples, &mut eval.samples),
+        (Metric::EvalSeconds, &mut eval.seconds),
+        (Metric::EvalTokens, &mut eval.tokens),
     ]
 }
 
-fn read(fields: Vec<(Metric, Field<'_>)>, others: &[v1::MetricValue]) -> Metrics {
+fn read(fields: Fields<'_>, others: &[v1::MetricValue]) -> Metrics {
     let mut metrics = Metrics::default();
     for (metric, field) in fields {
         metrics.set(metric, field.read());
     }
-    // A later release may have metrics that this one doesn't know.
     for other in others {
         if let Some(metric) = Metric::from_name(&other.name) {
             metrics.set(metric, other.value);
@@ -149,8 +162,18 @@ fn read(fields: Vec<(Metric, Field<'_>)>, others: &[v1::MetricValue]) -> Metrics
     metrics
 }
 
-/// Lists metrics for `other_metrics`.
-pub fn by_name(metrics: &Metrics) -> Vec<v1::MetricValue> {
+/// Fills in the fields, and returns the metrics that have none.
+fn write(fields: Fields<'_>, metrics: &Metrics) -> Vec<v1::MetricValue> {
+    let mut others = metrics.clone();
+    for (metric, field) in fields {
+        if let Some(value) = others.remove(metric) {
+            field.write(value);
+        }
+    }
+    by_name(&others)
+}
+
+fn by_name(metrics: &Metrics) -> Vec<v1::MetricValue> {
     let values = metrics.iter().map(|(metric, value)| v1::MetricValue {
         name: metric.name().to_owned(),
         value,
@@ -160,21 +183,8 @@ pub fn by_name(metrics: &Metrics) -> Vec<v1::MetricValue> {
 
 /// Returns a step's message with nothing but the metrics.
 fn step_message(metrics: &Metrics) -> v1::StepRecord {
-    let has_trained = metrics.get(Metric::CompletionsTrained) > Some(0.0);
     let mut message = v1::StepRecord::default();
-    let mut others = metrics.clone();
-    let mut unmeasured = Vec::new();
-    for (metric, field) in step_fields(&mut message) {
-        if let Some(value) = others.remove(metric) {
-            field.write(value);
-        } else if !matches!(field, Field::Optional(_)) {
-            unmeasured.push(metric.name().to_owned());
-            field.write(f64::from(has_trained && RATIOS.contains(&metric)));
-        }
-    }
-
-    message.unmeasured = unmeasured;
-    message.other_metrics = by_name(&others);
+    message.other_metrics = write(step_fields(&mut message), metrics);
     message
 }
 
@@ -202,15 +212,8 @@ impl From<StepRecord> for v1::StepRecord {
 impl From<v1::StepRecord> for StepRecord {
     fn from(mut message: v1::StepRecord) -> Self {
         let others = std::mem::take(&mut message.other_metrics);
-        let mut metrics = read(step_fields(&mut message), &others);
-        for name in &message.unmeasured {
-            if let Some(metric) = Metric::from_name(name) {
-                metrics.remove(metric);
-            }
-        }
-
         Self {
-            metrics,
+            metrics: read(step_fields(&mut message), &others),
             no_signal: message.no_signal(),
             step: message.step,
             version: message.version,
@@ -239,11 +242,9 @@ fn is_of_learner(name: &str) -> bool {
 
 /// Returns a step's result with nothing but the learner's metrics.
 pub fn step_result(metrics: &Metrics) -> v1::StepResult {
-    let mut message = step_message(metrics);
-    message.unmeasured.retain(|name| is_of_learner(name));
+    let message = step_message(metrics);
     v1::StepResult {
         metrics: message.learner,
-        unmeasured: message.unmeasured,
         other_metrics: message.other_metrics,
         ..v1::StepResult::default()
     }
@@ -256,7 +257,6 @@ pub fn edit_learner_metrics(result: &mut v1::StepResult, edit: impl FnOnce(&mut 
 
     let edited = step_result(&metrics);
     result.metrics = edited.metrics;
-    result.unmeasured = edited.unmeasured;
     result.other_metrics = edited.other_metrics;
 }
 
@@ -264,7 +264,6 @@ pub fn edit_learner_metrics(result: &mut v1::StepResult, edit: impl FnOnce(&mut 
 pub fn learner_metrics(result: &v1::StepResult) -> Metrics {
     let record = StepRecord::from(v1::StepRecord {
         learner: result.metrics,
-        unmeasured: result.unmeasured.clone(),
         other_metrics: result.other_metrics.clone(),
         ..v1::StepRecord::default()
     });
@@ -277,8 +276,7 @@ pub fn learner_metrics(result: &v1::StepResult) -> Metrics {
 
 /// Fails unless a step's result has only metrics of the learner, each within its range.
 pub fn check_learner_metrics(result: &v1::StepResult) -> Result<(), InvalidMetric> {
-    let others = result.other_metrics.iter().map(|other| &other.name);
-    let mut names = others.chain(&result.unmeasured);
+    let mut names = result.other_metrics.iter().map(|other| &other.name);
     if let Some(name) = names.find(|name| !is_of_learner(name)) {
         return Err(InvalidMetric::NotOfLearner(name.clone()));
     }
@@ -293,11 +291,7 @@ pub fn is_unscored_eval(eval: &v1::EvalRecord) -> bool {
 /// Returns an evaluation's message with nothing but the metrics.
 pub fn eval_message(metrics: &Metrics) -> v1::EvalRecord {
     let mut message = v1::EvalRecord::default();
-    let mut others = metrics.clone();
-    for (metric, field) in eval_fields(&mut message) {
-        field.write(others.remove(metric).unwrap_or(0.0));
-    }
-    message.other_metrics = by_name(&others);
+    message.other_metrics = write(eval_fields(&mut message), metrics);
     message
 }
 

@@ -140,7 +140,6 @@ impl Scheduler {
             accepted_tokens_total: worker.heartbeat.accepted_tokens_total,
             passes_total: worker.heartbeat.passes_total,
             failures: worker.health.failures,
-            unasked: 0,
             busy_seconds: usage.busy.as_secs_f64(),
             idle_seconds: usage.idle.as_secs_f64(),
             tokens_per_busy_second: worker.activity.tokens_per_busy_second(self.now),

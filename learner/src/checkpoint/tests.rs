@@ -10,7 +10,7 @@ fn checkpoint(step: u64) -> Checkpoint {
         .checked_sub(1)
         .map(|s| PolicyVersion::from_bytes(s, &adapter(s)));
     let metrics = StepMetrics {
-        loss: 0.1 + 0.2,
+        loss: Some(0.1 + 0.2),
         ..Default::default()
     };
     let result = StepResult {

@@ -129,7 +129,7 @@ fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
     };
     let result = run.step(&batch, &Progress::default()).unwrap();
     let metrics = result.metrics.unwrap();
-    assert_eq!(metrics.tokens_trained, choices, "{texts:?}");
-    assert_eq!(metrics.logprob_diff_max, 0.0);
-    assert!(metrics.grad_norm > 0.0);
+    assert_eq!(metrics.tokens_trained(), choices, "{texts:?}");
+    assert_eq!(metrics.logprob_diff_max(), 0.0);
+    assert!(metrics.grad_norm() > 0.0);
 }

@@ -239,7 +239,6 @@ impl Role for Rank {
                     }
                 }
                 Command::Stop(stop) => return Err(End::Stopped(stop.reason)),
-                _ => return Err(End::lost("received an unexpected command")),
             }
         }
     }
@@ -268,7 +267,6 @@ fn load(
     let ready = RankReady {
         model_digest: model.digest.clone(),
         device: Some(host::device_info(device, model.decoder.numerics())),
-        ..RankReady::default()
     };
     info!("ready");
     // A send error is ignored, because the session detects a closed stream itself.

@@ -156,7 +156,6 @@ impl Stage {
                 numerics: self.loaded.decoder.numerics(),
                 ..DeviceInfo::default()
             }),
-            ..RankReady::default()
         }
     }
 }
@@ -299,7 +298,7 @@ fn train(mut trainer: LearnerRun) -> StepResults {
         let skipped = result
             .metrics
             .as_ref()
-            .is_some_and(|metrics| metrics.skipped);
+            .is_some_and(|metrics| metrics.skipped());
         assert_eq!(skipped, step == SKIPPED);
         assert!(
             done == total || skipped,

@@ -103,7 +103,7 @@ fn staleness_explains_any_change_of_the_policy_and_nothing_else() {
             .unwrap()
             .metrics
             .unwrap();
-        assert_eq!(metrics.logprob_diff_mean > 1.0, step > 1, "{metrics:?}");
+        assert_eq!(metrics.logprob_diff_mean() > 1.0, step > 1, "{metrics:?}");
     }
 
     let mut run = trainer(fast_and_pipelined());
@@ -145,7 +145,7 @@ fn dropout_is_not_blamed_on_the_sampler() {
     run.step(&sampled(&run), &Progress::default()).unwrap();
 
     let result = run.step(&sampled(&run), &Progress::default()).unwrap();
-    assert!(result.metrics.unwrap().logprob_diff_mean > 1.0);
+    assert!(result.metrics.unwrap().logprob_diff_mean() > 1.0);
 }
 
 #[test]

@@ -345,15 +345,15 @@ async fn a_learner_publishes_trains_and_ends_when_told() {
     assert!(stage.adapters.get(&version.digest).is_some());
     assert_ne!(result.probe_logprobs, ready.probe_logprobs);
     let metrics = result.metrics.unwrap();
-    assert_eq!(metrics.logprob_diff_max, 0.0);
-    assert!(metrics.seconds_publish > 0.0);
+    assert_eq!(metrics.logprob_diff_max(), 0.0);
+    assert!(metrics.seconds_publish() > 0.0);
     peer.send_batch(&stage.batch(&version)).await;
     // The first checkpoint may be written during the second step, but not during the third.
     let second = peer.result().await;
     peer.send_batch(&stage.batch(&second.version.unwrap()))
         .await;
     let third = peer.result().await.metrics.unwrap();
-    assert!(second.metrics.unwrap().seconds_checkpoint + third.seconds_checkpoint > 0.0);
+    assert!(second.metrics.unwrap().seconds_checkpoint() + third.seconds_checkpoint() > 0.0);
 
     peer.send(Command::Stop(LearnerStop {
         reason: "done".to_owned(),

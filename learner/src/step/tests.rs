@@ -222,15 +222,19 @@ fn what_was_sampled_and_what_is_computed_agree_to_the_last_bit() {
         );
         let metrics = result.metrics.unwrap();
         assert_eq!(
-            (metrics.logprob_diff_max, metrics.logprob_diff_mean),
+            (metrics.logprob_diff_max(), metrics.logprob_diff_mean()),
             (0.0, 0.0)
         );
         assert_eq!(
-            (metrics.ratio_mean, metrics.ratio_max, metrics.clip_fraction),
+            (
+                metrics.ratio_mean(),
+                metrics.ratio_max(),
+                metrics.clip_fraction()
+            ),
             (1.0, 1.0, 0.0)
         );
-        assert!(metrics.entropy > 0.0 && metrics.grad_norm > 0.0);
-        assert_eq!(metrics.lr, 1e-2);
+        assert!(metrics.entropy() > 0.0 && metrics.grad_norm() > 0.0);
+        assert_eq!(metrics.lr(), 1e-2);
     }
 }
 
@@ -303,7 +307,7 @@ fn held_out_examples_are_measured_after_the_step_and_not_trained_on() {
         .unwrap()
         .metrics
         .unwrap()
-        .loss;
+        .loss();
     let loss = with.metrics.unwrap().held_out_loss.unwrap();
     assert!((loss - expected).abs() < 1e-6, "{loss} and {expected}");
 }
@@ -325,7 +329,7 @@ fn an_rl_step_above_the_limit_on_the_policy_change_is_scaled_down_to_it() {
         let result = run.step(&batch_for(&run), &Progress::default()).unwrap();
         let pairs = before.iter().zip(&result.probe_logprobs);
         let sum: f64 = pairs.map(|(old, new)| f64::from((new - old).abs())).sum();
-        (sum / before.len() as f64, result.metrics.unwrap().lr)
+        (sum / before.len() as f64, result.metrics.unwrap().lr())
     };
     let (change, lr) = change_and_lr(0, None);
     assert_eq!(change_and_lr(0, Some(2.0 * change)), (change, lr));
@@ -401,9 +405,9 @@ fn sft_minimises_the_cross_entropy_of_its_examples() {
         let result = trainer.step(&batch, &Progress::default()).unwrap();
         let metrics = result.metrics.unwrap();
         assert!(
-            (metrics.loss - before).abs() < 1e-5,
+            (metrics.loss() - before).abs() < 1e-5,
             "{} != {before}",
-            metrics.loss
+            metrics.loss()
         );
         assert!(cross_entropy(&trainer) < before);
         assert!(result.apart.is_empty());
@@ -415,7 +419,7 @@ fn sft_minimises_the_cross_entropy_of_its_examples() {
         let rest: usize = batch.samples().map(|sample| sample.token_count() - 1).sum();
         if given {
             assert!(
-                (metrics.tokens_forwarded as usize) < prompts + rest,
+                (metrics.tokens_forwarded() as usize) < prompts + rest,
                 "a shared prefix is computed once"
             );
         }
@@ -480,8 +484,8 @@ fn the_base_is_computed_only_where_kl_has_a_weight_and_once_a_batch() {
             .metrics
             .unwrap();
         // In the first iteration the adapter is fresh, so the policy equals the reference model.
-        assert_eq!(metrics.kl == 0.0, iterations == 1);
-        rows.push(metrics.tokens_forwarded);
+        assert_eq!(metrics.kl() == 0.0, iterations == 1);
+        rows.push(metrics.tokens_forwarded());
     }
     assert_eq!(rows[1], 2 * rows[0]);
     assert_eq!(rows[2], 4 * rows[0]);
@@ -498,7 +502,7 @@ fn the_importance_correction_needs_no_forward_pass_of_its_own() {
         let batch = batch_for(&run);
         let result = operations.count(|| run.step(&batch, &Progress::default()));
         let metrics = result.unwrap().metrics.unwrap();
-        [metrics.tokens_forwarded, operations.total()]
+        [metrics.tokens_forwarded(), operations.total()]
     };
     for iterations in [1, 2] {
         assert_eq!(
@@ -566,7 +570,11 @@ fn a_batch_without_any_signal_still_makes_a_step() {
         .metrics
         .unwrap();
     assert_eq!(
-        (metrics.grad_norm, metrics.loss, metrics.tokens_forwarded),
+        (
+            metrics.grad_norm(),
+            metrics.loss(),
+            metrics.tokens_forwarded()
+        ),
         (0.0, 0.0, 0)
     );
     assert_eq!((trainer.version.step, trainer.trainer.updates()), (1, 1));
@@ -665,7 +673,7 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
         plain.trainer.adapter_file().unwrap()
     );
     // The KL metric is reported even though the loss has no KL term.
-    let reported = result.metrics.unwrap().kl;
+    let reported = result.metrics.unwrap().kl();
     assert!(
         mean > 0.0 && (reported - mean).abs() < 1e-12,
         "{reported} != {mean}"
@@ -696,10 +704,10 @@ fn corrected_steps_weigh_by_the_distance_from_the_sampler_at_their_start() {
         .metrics
         .unwrap();
     assert!(
-        (0.05..0.95).contains(&metrics.corrected_fraction),
+        (0.05..0.95).contains(&metrics.corrected_fraction()),
         "{metrics:?}"
     );
-    assert!((0.0..1.0).contains(&metrics.effective_sample_share));
+    assert!((0.0..1.0).contains(&metrics.effective_sample_share()));
 }
 
 #[test]
@@ -721,15 +729,15 @@ fn a_step_without_a_finite_gradient_leaves_the_adapter_and_the_third_in_a_row_en
         .unwrap()
         .metrics
         .unwrap();
-    assert!(metrics.skipped);
-    assert!(metrics.loss.is_finite() && metrics.grad_norm.is_finite());
+    assert!(metrics.skipped());
+    assert!(metrics.loss.is_none() && metrics.grad_norm.is_none());
     assert_eq!(trainer.version.step, before.step + 1);
     assert_eq!(trainer.version.digest, before.digest);
     // A successful step resets the count of skipped steps.
     let mut good = sound.clone();
     good.version = trainer.version.clone();
     let metrics = trainer.step(&good, &Progress::default()).unwrap();
-    assert!(!metrics.metrics.unwrap().skipped);
+    assert!(!metrics.metrics.unwrap().skipped());
     assert_ne!(trainer.version.digest, before.digest);
     for _ in 0..2 {
         trainer
@@ -796,8 +804,8 @@ fn rounding_in_the_sampler_changes_no_on_policy_update_and_clips_nothing() {
     let (exact, _) = step(0.0, 0);
     let (rounded, metrics) = step(0.03, 0);
     assert_eq!(rounded, exact);
-    assert_eq!(metrics.clip_fraction, 0.0);
-    assert!((metrics.logprob_diff_max - 0.03).abs() < 1e-5);
+    assert_eq!(metrics.clip_fraction(), 0.0);
+    assert!((metrics.logprob_diff_max() - 0.03).abs() < 1e-5);
     // The same difference in stale samples is a change of policy.
-    assert!(step(0.03, 1).1.clip_fraction > 0.3);
+    assert!(step(0.03, 1).1.clip_fraction() > 0.3);
 }

@@ -44,8 +44,8 @@ fn a_policy_that_is_its_own_teacher_learns_nothing() {
     let before = run.trainer.adapter_file().unwrap();
     let result = run.step(&batch, &Progress::default()).unwrap();
     let metrics = result.metrics.unwrap();
-    assert_eq!((metrics.grad_norm, metrics.teacher_kl), (0.0, 0.0));
-    assert!(metrics.tokens_trained > 0, "the teacher scored no tokens");
+    assert_eq!((metrics.grad_norm(), metrics.teacher_kl()), (0.0, 0.0));
+    assert!(metrics.tokens_trained() > 0, "the teacher scored no tokens");
     assert_eq!(run.trainer.adapter_file().unwrap(), before);
 }
 
@@ -59,7 +59,7 @@ fn the_policy_comes_closer_to_its_teacher() {
         for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
             sample.staleness.max += 1;
         }
-        result.metrics.unwrap().loss
+        result.metrics.unwrap().loss()
     };
     let first = step();
     assert!((0..5).all(|_| step() < first), "the loss doesn't fall");
@@ -131,8 +131,8 @@ fn a_policy_that_is_its_own_teacher_has_no_divergence() {
             .unwrap()
             .metrics
             .unwrap();
-        assert_eq!((metrics.grad_norm, metrics.teacher_kl), (0.0, 0.0));
-        assert!(metrics.tokens_trained > 0);
+        assert_eq!((metrics.grad_norm(), metrics.teacher_kl()), (0.0, 0.0));
+        assert!(metrics.tokens_trained() > 0);
     }
 }
 
@@ -151,8 +151,8 @@ fn the_divergence_grows_with_k_up_to_the_vocabulary_and_falls_with_training() {
                 for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
                     sample.staleness.max += 1;
                 }
-                assert!((metrics.loss - metrics.teacher_kl).abs() < 1e-9);
-                metrics.teacher_kl
+                assert!((metrics.loss() - metrics.teacher_kl()).abs() < 1e-9);
+                metrics.teacher_kl()
             };
             (0..steps).map(step).collect::<Vec<f64>>()
         };

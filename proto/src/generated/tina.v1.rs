@@ -939,8 +939,6 @@ pub struct StepResult {
     #[prost(double, repeated, tag = "6")]
     pub advantages: ::prost::alloc::vec::Vec<f64>,
     /// As in StepRecord, for the learner's metrics.
-    #[prost(string, repeated, tag = "7")]
-    pub unmeasured: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "8")]
     pub other_metrics: ::prost::alloc::vec::Vec<MetricValue>,
 }
@@ -967,88 +965,88 @@ pub struct LogprobsApart {
 }
 /// entropy, ratio_*, clip_fraction, logprob_diff_* and kl are averages over the trained tokens
 /// (`tokens_trained`). Groups with zero advantage are skipped if kl_beta is 0. If tokens_trained is
-/// 0, they are unmeasured (StepRecord.unmeasured).
+/// 0, they are unset, like every metric that wasn't measured.
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct StepMetrics {
-    #[prost(double, tag = "1")]
-    pub loss: f64,
+    #[prost(double, optional, tag = "1")]
+    pub loss: ::core::option::Option<f64>,
     /// The mean per-token KL divergence from the reference model, over the tokens in the loss, or over all
-    /// scored tokens if the penalty is applied to the reward; 0 if kl_beta is 0. With kl_subsample, it is
+    /// scored tokens if the penalty is applied to the reward; unset if kl_beta is 0. With kl_subsample, it is
     /// an estimate for the whole batch from the groups that were computed.
-    #[prost(double, tag = "2")]
-    pub kl: f64,
-    #[prost(double, tag = "3")]
-    pub entropy: f64,
-    #[prost(double, tag = "4")]
-    pub grad_norm: f64,
-    #[prost(double, tag = "5")]
-    pub lr: f64,
+    #[prost(double, optional, tag = "2")]
+    pub kl: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "3")]
+    pub entropy: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "4")]
+    pub grad_norm: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "5")]
+    pub lr: ::core::option::Option<f64>,
     /// exp(learner log-prob - sampled log-prob), before clipping.
-    #[prost(double, tag = "6")]
-    pub ratio_mean: f64,
-    #[prost(double, tag = "7")]
-    pub ratio_max: f64,
-    #[prost(double, tag = "8")]
-    pub clip_fraction: f64,
+    #[prost(double, optional, tag = "6")]
+    pub ratio_mean: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "7")]
+    pub ratio_max: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "8")]
+    pub clip_fraction: ::core::option::Option<f64>,
     /// Largest |learner log-prob - sampled log-prob|: 0 on a CPU with staleness 0 and no dropout.
-    #[prost(double, tag = "9")]
-    pub logprob_diff_max: f64,
-    #[prost(double, tag = "10")]
-    pub logprob_diff_mean: f64,
+    #[prost(double, optional, tag = "9")]
+    pub logprob_diff_max: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "10")]
+    pub logprob_diff_mean: ::core::option::Option<f64>,
     /// Tokens that went through a pass, in all of the step's iterations: those compared and trained on.
-    #[prost(uint64, tag = "11")]
-    pub tokens_trained: u64,
-    #[prost(uint64, tag = "12")]
-    pub tokens_forwarded: u64,
-    #[prost(uint32, tag = "13")]
-    pub completions_trained: u32,
-    #[prost(double, tag = "14")]
-    pub seconds_forward: f64,
-    #[prost(double, tag = "15")]
-    pub seconds_backward: f64,
-    #[prost(double, tag = "16")]
-    pub seconds_optimizer: f64,
-    #[prost(double, tag = "17")]
-    pub seconds_publish: f64,
-    /// How long the checkpoint took that was saved since the step before began; 0 if none was.
+    #[prost(uint64, optional, tag = "11")]
+    pub tokens_trained: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "12")]
+    pub tokens_forwarded: ::core::option::Option<u64>,
+    #[prost(uint32, optional, tag = "13")]
+    pub completions_trained: ::core::option::Option<u32>,
+    #[prost(double, optional, tag = "14")]
+    pub seconds_forward: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "15")]
+    pub seconds_backward: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "16")]
+    pub seconds_optimizer: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "17")]
+    pub seconds_publish: ::core::option::Option<f64>,
+    /// How long the checkpoint took that was saved since the step before began; unset if none was.
     /// The total doesn't include it, because workers sample meanwhile.
-    #[prost(double, tag = "18")]
-    pub seconds_checkpoint: f64,
-    #[prost(double, tag = "19")]
-    pub seconds_total: f64,
-    #[prost(uint64, tag = "20")]
-    pub peak_rss_bytes: u64,
+    #[prost(double, optional, tag = "18")]
+    pub seconds_checkpoint: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "19")]
+    pub seconds_total: ::core::option::Option<f64>,
+    #[prost(uint64, optional, tag = "20")]
+    pub peak_rss_bytes: ::core::option::Option<u64>,
     /// The effective sample size as a fraction of the tokens: (sum of ratios)² / (tokens x sum of
     /// squared ratios), before clipping. It is 1 on-policy.
-    #[prost(double, tag = "21")]
-    pub effective_sample_share: f64,
+    #[prost(double, optional, tag = "21")]
+    pub effective_sample_share: ::core::option::Option<f64>,
     /// The fraction of tokens whose importance weight was truncated or masked.
-    #[prost(double, tag = "22")]
-    pub corrected_fraction: f64,
+    #[prost(double, optional, tag = "22")]
+    pub corrected_fraction: ::core::option::Option<f64>,
     /// Policy versions between the sampling of the batch's tokens and the step.
-    #[prost(double, tag = "23")]
-    pub staleness_mean: f64,
-    #[prost(uint64, tag = "24")]
-    pub staleness_max: u64,
+    #[prost(double, optional, tag = "23")]
+    pub staleness_mean: ::core::option::Option<f64>,
+    #[prost(uint64, optional, tag = "24")]
+    pub staleness_max: ::core::option::Option<u64>,
     /// The gradient was not finite, so the update was skipped and the adapter is unchanged.
-    #[prost(bool, tag = "25")]
-    pub skipped: bool,
+    #[prost(bool, optional, tag = "25")]
+    pub skipped: ::core::option::Option<bool>,
     /// The mean per-token log p_policy - log p_teacher, which estimates the KL divergence from the
-    /// teacher; 0 without a teacher.
-    #[prost(double, tag = "26")]
-    pub teacher_kl: f64,
+    /// teacher; unset without a teacher.
+    #[prost(double, optional, tag = "26")]
+    pub teacher_kl: ::core::option::Option<f64>,
     /// The cross-entropy per target token on held-out examples, after the step. It is set for the last
     /// SFT step, and for SFT steps that an evaluation follows.
     #[prost(double, optional, tag = "27")]
     pub held_out_loss: ::core::option::Option<f64>,
     /// The successes of earlier steps that algorithm.self_imitation trained on. Of the other metrics,
     /// only the gradient norm, tokens_forwarded and the times include them.
-    #[prost(uint32, tag = "28")]
-    pub completions_imitated: u32,
+    #[prost(uint32, optional, tag = "28")]
+    pub completions_imitated: ::core::option::Option<u32>,
     /// The mean of TrainingGroup.entropy_coef over the batch.
-    #[prost(double, tag = "29")]
-    pub entropy_coef: f64,
+    #[prost(double, optional, tag = "29")]
+    pub entropy_coef: ::core::option::Option<f64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LearnerCommand {
@@ -1106,7 +1104,7 @@ pub struct BeginStep {
     /// `version` is then the recorded one, from which the learner's may differ by rounding.
     #[prost(string, tag = "4")]
     pub replay_config: ::prost::alloc::string::String,
-    /// The probe on which that step measured `learner.max_policy_change`. Earlier releases recorded none.
+    /// The probe on which that step measured `learner.max_policy_change`. It is empty if the journal has none.
     #[prost(uint32, repeated, tag = "5")]
     pub replay_probe_tokens: ::prost::alloc::vec::Vec<u32>,
     /// Set for a new step once Control.Update has changed the run: the step's config, as TOML. The learner
@@ -2293,30 +2291,21 @@ pub mod models_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RankMessage {
-    #[prost(oneof = "rank_message::Message", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "rank_message::Message", tags = "1, 2, 5, 7, 8")]
     pub message: ::core::option::Option<rank_message::Message>,
 }
 /// Nested message and enum types in `RankMessage`.
 pub mod rank_message {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Message {
         #[prost(message, tag = "1")]
         Hello(super::RankHello),
         #[prost(message, tag = "2")]
         Ready(super::RankReady),
-        #[deprecated]
-        #[prost(message, tag = "3")]
-        PassDone(super::PassDone),
-        #[deprecated]
-        #[prost(message, tag = "4")]
-        Gradient(super::GradientChunk),
         #[prost(message, tag = "5")]
         Failed(super::RankFailed),
-        #[deprecated]
-        #[prost(message, tag = "6")]
-        ByLink(super::GradientByLink),
         #[prost(message, tag = "7")]
         Frame(super::RankFrame),
         #[prost(message, tag = "8")]
@@ -2350,76 +2339,6 @@ pub struct RankReady {
     pub model_digest: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub device: ::core::option::Option<DeviceInfo>,
-    #[deprecated]
-    #[prost(bytes = "vec", tag = "3")]
-    pub gpu_link: ::prost::alloc::vec::Vec<u8>,
-}
-/// One pass of the job is through; the passes of a node come before its gradient.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PassDone {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
-    #[prost(uint32, tag = "2")]
-    pub pass: u32,
-    #[prost(message, optional, tag = "3")]
-    pub sums: ::core::option::Option<PassSums>,
-    /// Log-probs of the pass's tokens, in order: under the adapter, and, where the job needs them and
-    /// the pass came without, under the base model.
-    #[prost(float, repeated, tag = "4")]
-    pub logprobs: ::prost::alloc::vec::Vec<f32>,
-    #[prost(float, repeated, tag = "5")]
-    pub base_logprobs: ::prost::alloc::vec::Vec<f32>,
-}
-/// Sums over a pass's tokens (crates/trainer/src/loss: LossStats).
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
-pub struct PassSums {
-    #[prost(double, tag = "1")]
-    pub loss: f64,
-    #[prost(uint64, tag = "2")]
-    pub tokens: u64,
-    #[prost(double, tag = "3")]
-    pub kl: f64,
-    #[prost(double, tag = "4")]
-    pub ratio: f64,
-    #[prost(double, tag = "5")]
-    pub ratio_squared: f64,
-    #[prost(double, tag = "6")]
-    pub ratio_max: f64,
-    #[prost(uint64, tag = "7")]
-    pub clipped: u64,
-    #[prost(uint64, tag = "8")]
-    pub corrected: u64,
-    #[prost(double, tag = "9")]
-    pub diff: f64,
-    #[prost(double, tag = "10")]
-    pub diff_max: f64,
-    #[prost(double, tag = "11")]
-    pub entropy: f64,
-    /// Rows that went through a forward pass.
-    #[prost(uint64, tag = "12")]
-    pub rows: u64,
-}
-/// Part of the gradient summed over a node's passes: f32, little-endian, in the order in which
-/// decoders of the agreed numerics keep it. Chunks come in order, without gaps.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GradientChunk {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
-    #[prost(message, optional, tag = "2")]
-    pub node: ::core::option::Option<PassRange>,
-    #[prost(bytes = "vec", tag = "3")]
-    pub data: ::prost::alloc::vec::Vec<u8>,
-}
-/// In place of a node's chunks: the same bytes come by the rank's link.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GradientByLink {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
-    #[prost(message, optional, tag = "2")]
-    pub node: ::core::option::Option<PassRange>,
-    /// SHA-256 of the bytes.
-    #[prost(bytes = "vec", tag = "3")]
-    pub digest: ::prost::alloc::vec::Vec<u8>,
 }
 /// The rank can't go on; the message says why and what to do.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2429,7 +2348,7 @@ pub struct RankFailed {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankCommand {
-    #[prost(oneof = "rank_command::Command", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "rank_command::Command", tags = "1, 5, 6")]
     pub command: ::core::option::Option<rank_command::Command>,
 }
 /// Nested message and enum types in `RankCommand`.
@@ -2438,15 +2357,6 @@ pub mod rank_command {
     pub enum Command {
         #[prost(message, tag = "1")]
         Welcome(super::RankWelcome),
-        #[deprecated]
-        #[prost(message, tag = "2")]
-        Job(super::RankJob),
-        #[deprecated]
-        #[prost(message, tag = "3")]
-        Adapter(super::AdapterChunk),
-        #[deprecated]
-        #[prost(message, tag = "4")]
-        Pass(super::RankPass),
         #[prost(message, tag = "5")]
         Stop(super::RankStop),
         #[prost(message, tag = "6")]
@@ -2465,84 +2375,6 @@ pub struct RankFrame {
 pub struct RankWelcome {
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<RunSpec>,
-}
-/// The adapter follows, if the rank doesn't hold it, then the passes; then the rank computes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RankJob {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
-    /// Named by its digest; `step` counts the updates that made it.
-    #[prost(message, optional, tag = "2")]
-    pub adapter: ::core::option::Option<PolicyVersion>,
-    /// Bytes of the adapter that follow; 0: the rank holds it.
-    #[prost(uint64, tag = "3")]
-    pub adapter_bytes: u64,
-    /// Unset: no dropout.
-    #[prost(uint64, optional, tag = "4")]
-    pub dropout_seed: ::core::option::Option<u64>,
-    /// Each is answered by the sum of its passes' gradients.
-    #[prost(message, repeated, tag = "5")]
-    pub nodes: ::prost::alloc::vec::Vec<PassRange>,
-    /// Passes of the whole gradient; the nodes are nodes of the tree over these (crates/trainer/src/tree.rs).
-    #[prost(uint32, tag = "6")]
-    pub passes: u32,
-    /// Gradients come by the rank's link.
-    #[prost(bool, tag = "7")]
-    pub by_gpu_link: bool,
-}
-/// Passes [start, end) of a step.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PassRange {
-    #[prost(uint32, tag = "1")]
-    pub start: u32,
-    #[prost(uint32, tag = "2")]
-    pub end: u32,
-}
-/// One forward and backward pass, with all that the loss takes of the rest of the batch.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RankPass {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
-    #[prost(uint32, tag = "2")]
-    pub pass: u32,
-    /// The distribution sampled from.
-    #[prost(message, optional, tag = "3")]
-    pub params: ::core::option::Option<SamplingParams>,
-    #[prost(message, repeated, tag = "4")]
-    pub parts: ::prost::alloc::vec::Vec<RankPart>,
-    /// Log-probs of its tokens, in order, where they are known: under the adapter that the step starts
-    /// from, and under the base model.
-    #[prost(float, repeated, tag = "5")]
-    pub start_logprobs: ::prost::alloc::vec::Vec<f32>,
-    #[prost(float, repeated, tag = "6")]
-    pub base_logprobs: ::prost::alloc::vec::Vec<f32>,
-}
-/// Completions of one prompt.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RankPart {
-    /// Names each completion for dropout.
-    #[prost(uint64, tag = "1")]
-    pub key: u64,
-    #[prost(uint32, repeated, tag = "2")]
-    pub prompt_tokens: ::prost::alloc::vec::Vec<u32>,
-    #[prost(message, repeated, tag = "3")]
-    pub completions: ::prost::alloc::vec::Vec<RankCompletion>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RankCompletion {
-    #[prost(uint32, repeated, tag = "1")]
-    pub tokens: ::prost::alloc::vec::Vec<u32>,
-    /// As recorded at sampling, one for each token that is trained on.
-    #[prost(float, repeated, tag = "2")]
-    pub logprobs: ::prost::alloc::vec::Vec<f32>,
-    #[prost(double, tag = "3")]
-    pub advantage: f64,
-    /// What each of its tokens counts in the batch's loss.
-    #[prost(double, tag = "4")]
-    pub token_weight: f64,
-    /// Which tokens are trained on; the others are only read. Empty: all of them.
-    #[prost(bool, repeated, tag = "5")]
-    pub is_target: ::prost::alloc::vec::Vec<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RankStop {
@@ -3167,9 +2999,6 @@ pub struct WorkerStatus {
     /// The number of samples that the worker failed to generate.
     #[prost(uint32, tag = "14")]
     pub failures: u32,
-    /// Always 0; kept for older clients.
-    #[prost(uint32, tag = "15")]
-    pub unasked: u32,
     /// The time that the worker has spent with and without samples, since it loaded the model.
     #[prost(double, tag = "16")]
     pub busy_seconds: f64,
@@ -3188,7 +3017,7 @@ pub struct WorkerStatus {
     /// The number of forward passes that the worker has run.
     #[prost(uint64, tag = "21")]
     pub passes_total: u64,
-    /// The state for programs to act on. Earlier releases leave it unspecified.
+    /// The state for programs to act on.
     #[prost(enumeration = "WorkerState", tag = "22")]
     #[serde(skip)]
     pub state_code: i32,
@@ -3240,7 +3069,7 @@ pub struct RewardRecord {
     pub mean: f64,
     #[prost(uint32, tag = "3")]
     pub not_judged: u32,
-    /// The number of completions that it scored. At 0, the mean says nothing. Older journals don't have it.
+    /// The number of completions that it scored. At 0, the mean says nothing.
     #[prost(uint32, optional, tag = "4")]
     pub scored: ::core::option::Option<u32>,
     /// The most frequent reason why it left a completion unscored.
@@ -3250,7 +3079,7 @@ pub struct RewardRecord {
     #[prost(bool, tag = "6")]
     #[serde(skip)]
     pub graded: bool,
-    /// Unset if it scored no completion. Older journals don't have it.
+    /// Unset if it scored no completion.
     #[prost(message, optional, tag = "7")]
     #[serde(skip)]
     pub spread: ::core::option::Option<RewardSpread>,
@@ -3271,63 +3100,63 @@ pub struct RewardSpread {
 }
 /// The statistics of rewards and lengths cover all sampled groups, including those that dynamic sampling
 /// replaced. groups_without_signal, no_signal, workers and common_answer describe the trained batch.
+/// A metric that wasn't measured is unset.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StepRecord {
     /// Steps count from 1.
     #[prost(uint64, tag = "1")]
     pub step: u64,
-    #[prost(double, tag = "2")]
-    pub reward_mean: f64,
+    #[prost(double, optional, tag = "2")]
+    pub reward_mean: ::core::option::Option<f64>,
     /// Standard deviation over the step's completions.
-    #[prost(double, tag = "3")]
-    pub reward_std: f64,
+    #[prost(double, optional, tag = "3")]
+    pub reward_std: ::core::option::Option<f64>,
     #[prost(message, repeated, tag = "4")]
     pub rewards: ::prost::alloc::vec::Vec<RewardRecord>,
     /// The fraction of the trained batch's groups whose rewards were all equal, which gives zero advantage.
-    #[prost(double, tag = "5")]
-    pub groups_without_signal: f64,
-    #[prost(double, tag = "6")]
-    pub completion_tokens_mean: f64,
-    #[prost(double, tag = "7")]
-    pub truncated_share: f64,
+    #[prost(double, optional, tag = "5")]
+    pub groups_without_signal: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "6")]
+    pub completion_tokens_mean: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "7")]
+    pub truncated_share: ::core::option::Option<f64>,
     /// The step's sampled tokens, including those of groups that dynamic sampling replaced.
-    #[prost(uint64, tag = "8")]
-    pub tokens_sampled: u64,
-    #[prost(double, tag = "9")]
-    pub seconds_sample: f64,
-    #[prost(double, tag = "10")]
-    pub seconds_score: f64,
-    #[prost(double, tag = "11")]
-    pub seconds_learn: f64,
-    #[prost(double, tag = "12")]
-    pub seconds_sync: f64,
-    #[prost(double, tag = "13")]
-    pub seconds_total: f64,
-    #[prost(double, tag = "14")]
-    pub tokens_per_second: f64,
-    #[prost(double, tag = "15")]
-    pub cost_usd: f64,
+    #[prost(uint64, optional, tag = "8")]
+    pub tokens_sampled: ::core::option::Option<u64>,
+    #[prost(double, optional, tag = "9")]
+    pub seconds_sample: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "10")]
+    pub seconds_score: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "11")]
+    pub seconds_learn: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "12")]
+    pub seconds_sync: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "13")]
+    pub seconds_total: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "14")]
+    pub tokens_per_second: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "15")]
+    pub cost_usd: ::core::option::Option<f64>,
     #[prost(message, optional, tag = "16")]
     pub learner: ::core::option::Option<StepMetrics>,
     #[prost(message, optional, tag = "17")]
     pub version: ::core::option::Option<PolicyVersion>,
-    #[prost(double, tag = "18")]
-    pub seconds_coordinator: f64,
+    #[prost(double, optional, tag = "18")]
+    pub seconds_coordinator: ::core::option::Option<f64>,
     /// The seconds since the previous step, including any evaluation, that the learner waited for a
     /// batch, and that workers waited for the learner. They overlap the timings above and each other.
-    /// Older journals have 0.
-    #[prost(double, tag = "19")]
-    pub seconds_learner_wait: f64,
-    #[prost(double, tag = "20")]
-    pub seconds_rollout_wait: f64,
+    #[prost(double, optional, tag = "19")]
+    pub seconds_learner_wait: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "20")]
+    pub seconds_rollout_wait: ::core::option::Option<f64>,
     /// The number of groups that dynamic sampling replaced because their completions didn't differ
     /// (algorithm.max_resamples and algorithm.resample_on).
-    #[prost(uint32, tag = "21")]
-    pub groups_resampled: u32,
+    #[prost(uint32, optional, tag = "21")]
+    pub groups_resampled: ::core::option::Option<u32>,
     /// The number of groups that were sampled again because their completions were too stale.
-    #[prost(uint32, tag = "22")]
-    pub groups_outdated: u32,
+    #[prost(uint32, optional, tag = "22")]
+    pub groups_outdated: ::core::option::Option<u32>,
     #[prost(enumeration = "NoSignal", tag = "23")]
     #[serde(skip)]
     pub no_signal: i32,
@@ -3344,8 +3173,7 @@ pub struct StepRecord {
     /// from several (data.sources).
     #[prost(message, repeated, tag = "60")]
     pub sources: ::prost::alloc::vec::Vec<SourceReward>,
-    /// The next three fields cover the time since the previous step, including any evaluation. Older
-    /// journals don't have them.
+    /// The next three fields cover the time since the previous step, including any evaluation.
     #[prost(message, optional, tag = "41")]
     pub phases: ::core::option::Option<PhaseTimes>,
     #[prost(message, repeated, tag = "42")]
@@ -3355,29 +3183,25 @@ pub struct StepRecord {
     #[serde(skip)]
     pub timeline: ::core::option::Option<Timeline>,
     /// The expected sampling time with one more worker like the fastest, as a fraction of the expected
-    /// time with the present workers. 0 if unknown.
-    #[prost(double, tag = "44")]
-    pub sampling_with_extra_worker: f64,
+    /// time with the present workers.
+    #[prost(double, optional, tag = "44")]
+    pub sampling_with_extra_worker: ::core::option::Option<f64>,
     /// After this step the run was forked with other settings, or resumed with an edited reward program,
     /// so earlier steps say little about later ones.
     #[prost(bool, tag = "45")]
     pub precedes_change: bool,
-    /// The length of the longest completion that was sampled for the step. Older journals have 0.
-    #[prost(uint32, tag = "46")]
-    pub completion_tokens_max: u32,
+    /// The length of the longest completion that was sampled for the step.
+    #[prost(uint32, optional, tag = "46")]
+    pub completion_tokens_max: ::core::option::Option<u32>,
     /// The fraction of completions that have no reward, and so aren't trained on. At 1, the step's reward
-    /// statistics say nothing.
-    #[prost(double, tag = "47")]
-    pub unscored_share: f64,
-    /// The lowest and the highest reward of the scored completions. Older journals have 0.
-    #[prost(double, tag = "48")]
-    pub reward_min: f64,
-    #[prost(double, tag = "49")]
-    pub reward_max: f64,
-    /// Older journals don't have the fields from here on.
-    /// The fields that weren't measured and only hold a placeholder, usually 0, such as "learner.kl".
-    #[prost(string, repeated, tag = "50")]
-    pub unmeasured: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// statistics are unset.
+    #[prost(double, optional, tag = "47")]
+    pub unscored_share: ::core::option::Option<f64>,
+    /// The lowest and the highest reward of the scored completions.
+    #[prost(double, optional, tag = "48")]
+    pub reward_min: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "49")]
+    pub reward_max: ::core::option::Option<f64>,
     /// The fraction of scored completions that were correct, and the same among those that weren't
     /// truncated. These and the next two fields are unset if eval.reward doesn't say what is correct.
     #[prost(double, optional, tag = "51")]
@@ -3397,8 +3221,8 @@ pub struct StepRecord {
     pub batch_reward_mean: ::core::option::Option<f64>,
     /// The time that the workers spent on this step. Steps and evaluations that are sampled together
     /// divide each moment by their numbers of samples in flight.
-    #[prost(double, tag = "57")]
-    pub seconds_sample_own: f64,
+    #[prost(double, optional, tag = "57")]
+    pub seconds_sample_own: ::core::option::Option<f64>,
     /// The values that eval.reward has had since the settings last changed.
     #[prost(message, optional, tag = "58")]
     #[serde(skip)]
@@ -3428,7 +3252,7 @@ pub struct WorkerActivity {
     /// Whether it computes on the learner's CPU or GPU.
     #[prost(bool, tag = "5")]
     pub shares_learner_device: bool,
-    /// The number of forward passes that it ran. Older journals have 0 in this and the next two fields.
+    /// The number of forward passes that it ran.
     #[prost(uint64, tag = "6")]
     pub passes: u64,
     /// The time that a forward pass takes regardless of its batch size, mostly to read the weights.
@@ -3553,7 +3377,7 @@ pub struct EvalRecord {
     #[prost(double, tag = "44")]
     pub unscored_share: f64,
     /// The next two fields describe this evaluation alone, and `reward` is derived from those of the whole
-    /// run. Older journals don't have them.
+    /// run.
     #[prost(message, optional, tag = "45")]
     #[serde(skip)]
     pub reward_range: ::core::option::Option<RewardRange>,

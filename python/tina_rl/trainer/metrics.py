@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 
-def learner_metrics(learner: Mapping[str, Any]) -> dict[str, float]:
+def learner_metrics(learner: Mapping[str, Any]) -> dict[str, float | None]:
     names = {"loss": "loss", "grad_norm": "grad_norm", "learning_rate": "lr", "entropy": "entropy"}
     return {name: learner[own_name] for name, own_name in names.items()}
 

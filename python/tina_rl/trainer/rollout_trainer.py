@@ -136,7 +136,8 @@ class RolloutTrainer(Trainer):
             values["kl"] = learner["kl"]
         # Completions with zero advantage aren't trained on, and none of their tokens is clipped.
         tokens = sum(one["tokens"] for one in completions) * self.num_iterations
-        values["clip_ratio/region_mean"] = learner["clip_fraction"] * int(learner["tokens_trained"]) / tokens
+        clipped = (learner["clip_fraction"] or 0.0) * learner["tokens_trained"]
+        values["clip_ratio/region_mean"] = clipped / tokens
         values["step_time"] = event["seconds"]
         for name, value in values.items():
             self._metrics["train"][name].append(value)

@@ -44,7 +44,7 @@ fn reasoning_that_the_template_only_removes_is_not_scored() {
     for (name, script, reward) in [("finished", &finished[..], 1.0), ("endless", &endless, 0.0)] {
         write(&bench, "{{ m.content.split('<aside|>')[-1] }}", script);
         bench.up(name, &[]).finish().summary();
-        assert_eq!(bench.steps(name)[0].reward_mean, reward, "{name}");
+        assert_eq!(bench.steps(name)[0].reward_mean(), reward, "{name}");
     }
 
     let shown = bench.run(&["data", "run.toml"]).stdout;
@@ -84,7 +84,7 @@ fn the_end_of_the_reasoning_does_not_stop_sampling_even_in_a_run_in_which_it_did
     let rewards: Vec<f64> = bench
         .steps("run")
         .iter()
-        .map(|step| step.reward_mean)
+        .map(|step| step.reward_mean())
         .collect();
     assert_eq!(rewards, [0.0, 1.0]);
 }
@@ -179,7 +179,7 @@ fn an_environment_gets_the_reasoning_and_the_calls_of_any_format() {
     );
 
     bench.up("agent", &[]).finish().summary();
-    assert_eq!(bench.steps("agent")[0].reward_mean, 1.0);
+    assert_eq!(bench.steps("agent")[0].reward_mean(), 1.0);
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn built_in_rewards_and_programs_see_special_think_tokens() {
     ] {
         Scripted::new(template, TagTokens::Special).write(&bench, script);
         bench.up(name, &[]).finish().summary();
-        assert_eq!(bench.steps(name)[0].reward_mean, reward, "{name}");
+        assert_eq!(bench.steps(name)[0].reward_mean(), reward, "{name}");
     }
 }
 
@@ -73,9 +73,9 @@ fn an_episode_that_is_cut_off_in_its_reasoning_is_truncated_and_calls_no_tool() 
 
     bench.up("agent", &[]).finish().summary();
     let step = &bench.steps("agent")[0];
-    assert_eq!(step.reward_mean, 0.5);
-    assert_eq!(step.truncated_share, 1.0);
-    assert_eq!(step.learner.unwrap().tokens_trained, 0);
+    assert_eq!(step.reward_mean(), 0.5);
+    assert_eq!(step.truncated_share(), 1.0);
+    assert_eq!(step.learner.unwrap().tokens_trained(), 0);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn init_keeps_thinking_on_and_sft_trains_every_reply_with_its_reasoning() {
         .summary();
     // Besides its reasoning, a reply has two tags, four newlines, ten characters and the end of turn.
     assert_eq!(
-        bench.steps("sft")[0].learner.unwrap().tokens_trained,
+        bench.steps("sft")[0].learner.unwrap().tokens_trained(),
         320 + 2 * 17
     );
 }
@@ -205,7 +205,7 @@ fn slow_every_recipe_takes_a_step() {
         let summary = bench.up(name, &options).finish().summary();
         assert_eq!(summary["accuracy_after"], 1.0, "{name}");
         assert!(
-            bench.steps(name)[0].learner.unwrap().tokens_trained > 0,
+            bench.steps(name)[0].learner.unwrap().tokens_trained() > 0,
             "{name}"
         );
     }
@@ -301,5 +301,5 @@ fn a_custom_reward_gets_the_result_that_init_promises() {
         "--set=cluster.dashboard_port=0",
     ];
     bench.up("own", &short).finish().summary();
-    assert_eq!(bench.steps("own")[0].reward_mean, 1.0);
+    assert_eq!(bench.steps("own")[0].reward_mean(), 1.0);
 }

@@ -150,8 +150,8 @@ mod tests {
     #[test]
     fn results_have_null_for_missing_values_and_for_nan() {
         let metrics = v1::StepMetrics {
-            loss: f64::NAN,
-            kl: 0.1,
+            loss: Some(f64::NAN),
+            kl: Some(0.1),
             ..Default::default()
         };
         let metrics_json = json!(metrics);

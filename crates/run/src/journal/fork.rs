@@ -47,14 +47,14 @@ pub(crate) fn turn_into_fork(
         RoundId::eval(point.step)
     };
     let select = "SELECT record FROM steps WHERE step = ?1 AND record IS NOT NULL";
-    let last: Option<v1::StepRecord> = copy.records(select, [step], "step")?.pop();
+    let last = copy.stored_steps(select, step)?.pop();
 
     copy.transaction(|db| {
         db.execute("DELETE FROM steps WHERE step > ?1", [step])?;
         db.execute("DELETE FROM evals WHERE step > ?1", [step])?;
         delete_rounds(db, first_own_round)?;
         if let Some(mut last) = last {
-            last.precedes_change = !point.changes.is_empty();
+            last.message.precedes_change = !point.changes.is_empty();
             db.execute("DELETE FROM steps WHERE step = ?1", [step])?;
             write_step(db, &last)?;
         }

@@ -26,7 +26,7 @@ use super::{
     rewards_json, spans,
 };
 use crate::fork::ForkPoint;
-use crate::upgrade;
+use crate::upgrade::{self, stored_step::StoredStep};
 
 type Result<T> = std::result::Result<T, JournalError>;
 
@@ -266,9 +266,18 @@ impl JournalReader {
     pub fn steps(&self, after: u64) -> Result<Vec<StepRecord>> {
         let select =
             "SELECT record FROM steps WHERE step > ?1 AND record IS NOT NULL ORDER BY step";
-        let mut records: Vec<v1::StepRecord> = self.records(select, [after as i64], "step")?;
-        records.iter_mut().for_each(|record| record.timeline = None);
+        let mut records = self.stored_steps(select, after as i64)?;
+        for record in &mut records {
+            record.message.timeline = None;
+        }
         upgrade::records::steps(self, records)
+    }
+
+    pub(super) fn stored_steps(&self, select: &str, step: i64) -> Result<Vec<StoredStep>> {
+        let rows = self.rows(select, [step], |row| row.get::<_, Vec<u8>>(0))?;
+        let damaged = |error| self.damaged(format!("invalid step record: {error}"));
+        let decode = |row: Vec<u8>| StoredStep::decode(&row).map_err(damaged);
+        rows.into_iter().map(decode).collect()
     }
 
     /// Returns the timeline of each of these steps that has one.

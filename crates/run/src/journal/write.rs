@@ -11,6 +11,7 @@ use super::{
     Counters, JournalWrite, PromptRow, checksums, column::ColumnValue, fingerprint::with_live_keys,
     rewards_json, spans, updates,
 };
+use crate::upgrade::stored_step::StoredStep;
 
 type Result<T> = rusqlite::Result<T>;
 
@@ -57,7 +58,7 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
             insert(db, into, &[&group, &one.sample_index, &one.thousandths])
         }),
         JournalWrite::Step(record, counters) => {
-            write_step(db, &record.as_ref().clone().into())?;
+            write_step(db, &StoredStep::new(record.as_ref().clone()))?;
             set_counters(db, counters)
         }
         JournalWrite::Eval(record, counters) => {
@@ -99,11 +100,11 @@ fn write_prompt(db: &Transaction<'_>, row: &PromptRow) -> Result<()> {
     insert(db, "INSERT OR REPLACE INTO prompts", &row)
 }
 
-pub(super) fn write_step(db: &Transaction<'_>, record: &v1::StepRecord) -> Result<()> {
-    let version = record.version.as_ref();
+pub(super) fn write_step(db: &Transaction<'_>, record: &StoredStep) -> Result<()> {
+    let version = record.message.version.as_ref();
     let digest = version.map_or(&[][..], |version| &version.digest);
-    let step = record.step as i64;
-    let bytes = record.encode_to_vec();
+    let step = record.message.step as i64;
+    let bytes = record.encode();
     insert(db, "INSERT INTO steps", &[&step, &digest, &bytes])
 }
 
@@ -130,10 +131,10 @@ fn mark_change_after(db: &Transaction<'_>, step: u64) -> Result<()> {
     let step = step as i64;
     let find = "SELECT record FROM steps WHERE step = ?1 AND record IS NOT NULL";
     let bytes: Option<Vec<u8>> = db.query_row(find, [step], |row| row.get(0)).optional()?;
-    let Some(mut record) = bytes.and_then(|bytes| v1::StepRecord::decode(&*bytes).ok()) else {
+    let Some(mut record) = bytes.and_then(|bytes| StoredStep::decode(&bytes).ok()) else {
         return Ok(());
     };
-    record.precedes_change = true;
+    record.message.precedes_change = true;
     db.execute("DELETE FROM steps WHERE step = ?1", [step])?;
     write_step(db, &record)
 }
@@ -166,10 +167,10 @@ fn roll_back(db: &Transaction<'_>, version: &Version) -> Result<()> {
     let find = "SELECT record FROM steps WHERE step = ?1";
     let old: Option<Option<Vec<u8>>> = db.query_row(find, [step], |row| row.get(0)).optional()?;
     let Some(old) = old else { return Ok(()) };
-    let record = old.and_then(|old| v1::StepRecord::decode(&*old).ok());
-    let record = record.map(|record| {
-        let version = Some((*version).into());
-        v1::StepRecord { version, ..record }.encode_to_vec()
+    let record = old.and_then(|old| StoredStep::decode(&old).ok());
+    let record = record.map(|mut record| {
+        record.message.version = Some((*version).into());
+        record.encode()
     });
     let digest = &version.digest[..];
     let into = "INSERT OR REPLACE INTO steps";

@@ -4,7 +4,7 @@
 //! [`tina_data::ReaderOptions`] or [`tina_model_files::TemplateDialect`]. Only a resume changes a run's files.
 //!
 //! - `schema` upgrades the journal's tables, and `records` its steps and evaluations. `batch` rebuilds the
-//!   batches that it lacks.
+//!   batches that it lacks, and `stored_step` removes the placeholders of unmeasured metrics.
 //! - `config` upgrades configs and fingerprints, with the keys of `names` and the reward of `test_script`.
 //!   `settings` upgrades their history, and `choices` infers who chose each setting.
 //! - `readers` has the rules by which each release read datasets, and `examples` finds those of a run.
@@ -24,5 +24,6 @@ pub(crate) mod records;
 pub(crate) mod schema;
 pub(crate) mod settings;
 pub(crate) mod stop_tokens;
+pub(crate) mod stored_step;
 mod test_script;
 pub(crate) mod working_folder;

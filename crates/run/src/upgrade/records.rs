@@ -13,6 +13,7 @@ use tina_results::{
 };
 use toml::{Table, Value};
 
+use super::stored_step::StoredStep;
 use crate::journal::{JournalError, JournalReader};
 
 const OF_SCORES: [Metric; 4] = [
@@ -62,24 +63,20 @@ const NEVER_ZERO: [Metric; 10] = [
 /// Reads the steps of a journal, which may have been started by one release and resumed by another.
 pub(crate) fn steps(
     journal: &JournalReader,
-    stored: Vec<v1::StepRecord>,
+    stored: Vec<StoredStep>,
 ) -> Result<Vec<StepRecord>, JournalError> {
     let mut verifier = None;
-    if stored.iter().any(is_early_step) {
+    if stored.iter().any(StoredStep::is_early) {
         verifier = accuracy_reward(&journal.config()?);
     }
     let upgraded = stored.into_iter().map(|one| step(one, verifier.as_deref()));
     Ok(upgraded.collect())
 }
 
-fn is_early_step(stored: &v1::StepRecord) -> bool {
-    stored.unmeasured.is_empty() && stored.reward_range.is_none()
-}
-
 /// `verifier` is the name of the reward whose mean is the accuracy.
-fn step(stored: v1::StepRecord, verifier: Option<&str>) -> StepRecord {
-    let is_early = is_early_step(&stored);
-    let mut record = StepRecord::from(stored);
+fn step(stored: StoredStep, verifier: Option<&str>) -> StepRecord {
+    let is_early = stored.is_early();
+    let mut record = stored.into_record();
 
     // Releases up to 0.3.0 stored these as 0 for a step that was skipped.
     for metric in [Metric::GradNorm, Metric::Loss] {
@@ -209,18 +206,22 @@ fn lower_bound(eval: &v1::EvalRecord) -> f64 {
 mod tests {
     use tina_results::{measure::restate, unscored::is_unscored_eval};
 
-    use super::*;
+    use super::{super::stored_step::tests::without_presence, *};
 
-    fn early_step(tokens_trained: u64) -> v1::StepRecord {
+    fn early_step(tokens_trained: u64) -> StoredStep {
+        without_presence(message(tokens_trained), &[])
+    }
+
+    fn message(tokens_trained: u64) -> v1::StepRecord {
         v1::StepRecord {
-            reward_mean: 0.75,
+            reward_mean: Some(0.75),
             rewards: vec![v1::RewardRecord {
                 name: "sum".to_owned(),
                 mean: 0.75,
                 ..Default::default()
             }],
             learner: Some(v1::StepMetrics {
-                tokens_trained,
+                tokens_trained: Some(tokens_trained),
                 ..Default::default()
             }),
             ..Default::default()
@@ -236,20 +237,17 @@ mod tests {
         assert_eq!(idle.get(Metric::TruncatedShare), Some(0.0));
 
         let unscored = v1::StepRecord {
-            reward_mean: 0.0,
+            reward_mean: None,
             no_signal: v1::NoSignal::NotJudged.into(),
-            ..early_step(0)
+            ..message(0)
         };
-        assert!(step(unscored, None).is_unscored());
+        assert!(step(without_presence(unscored, &[]), None).is_unscored());
         assert!(!idle.is_unscored());
     }
 
     #[test]
     fn nothing_is_guessed_about_a_step_that_lists_its_unmeasured_metrics() {
-        let stored = v1::StepRecord {
-            unmeasured: vec!["learner.entropy".to_owned()],
-            ..early_step(9)
-        };
+        let stored = without_presence(message(9), &[Metric::Entropy]);
         let record = step(stored, Some("sum"));
         assert_eq!(record.get(Metric::Kl), Some(0.0));
         assert_eq!(record.get(Metric::Entropy), None);

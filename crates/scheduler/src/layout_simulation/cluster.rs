@@ -222,7 +222,7 @@ impl Cluster<'_> {
                     version: Some(version(step).into()),
                     probe_logprobs: PROBE.to_vec(),
                     metrics: Some(v1::StepMetrics {
-                        seconds_publish: TRANSFER_SECONDS,
+                        seconds_publish: Some(TRANSFER_SECONDS),
                         ..Default::default()
                     }),
                     ..Default::default()

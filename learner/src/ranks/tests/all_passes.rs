@@ -120,7 +120,7 @@ fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, Me
     let result = result.unwrap();
     let metrics = result.metrics.unwrap();
     let (done, total) = progress.done_of_total();
-    assert!(done == total && metrics.grad_norm > 0.0 && !metrics.skipped);
+    assert!(done == total && metrics.grad_norm() > 0.0 && !metrics.skipped());
     (
         run.trainer.adapter_file().unwrap(),
         without_timings(&result),
