@@ -307,6 +307,10 @@ mod tests {
                 "Koľko to stojí? Ďakujem veľmi pekne za odpoveď.",
             ),
             ("shift_jis", "ラーメンのテスト、カタカナ"),
+            ("shift_jis", "computer コンピューター table テーブル"),
+            ("windows-1252", &"It costs £5. ".repeat(200)),
+            ("windows-1252", "It’s a naïve “plan”."),
+            ("windows-1252", "What is 12 ÷ 4 × 3? Round to ±0.5°."),
             ("windows-1252", "naïve"),
             ("windows-1252", "Ø 5 mm"),
             (

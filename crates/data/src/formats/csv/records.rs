@@ -11,7 +11,7 @@ use std::{
 use csv::ByteRecord;
 use tina_config::Repair;
 
-use super::standard::{Delimiters, Violation, without_line_end};
+use super::standard::{Delimiters, Parser, Violation, without_line_end};
 use crate::{Repairs, formats::reading::FileReading};
 
 /// Maximum number of lines in one quoted field of a file that is read leniently.
@@ -182,6 +182,7 @@ impl Dialect {
 pub(super) struct Records<R> {
     input: R,
     dialect: Dialect,
+    standard: Parser,
     /// Lines that were read ahead in search of a closing quote and must be parsed again.
     ahead: VecDeque<Vec<u8>>,
     /// Number of lines consumed so far.
@@ -193,11 +194,14 @@ pub(super) struct Records<R> {
 
 impl<R: BufRead> Records<R> {
     pub(super) fn new(input: R, dialect: Dialect, how: FileReading) -> Self {
-        let ahead = VecDeque::new();
         Self {
             input,
             dialect,
-            ahead,
+            standard: Parser::new(Delimiters {
+                separator: dialect.separator,
+                line_end: dialect.line_end,
+            }),
+            ahead: VecDeque::new(),
             lines: 0,
             cells: 0,
             how,
@@ -260,11 +264,7 @@ impl<R: BufRead> Records<R> {
     /// Reads the record that starts with the line `first`. Returns `None` if it isn't valid.
     fn standard_record(&mut self, first: &[u8], columns: usize) -> Result<Option<ByteRecord>> {
         let dialect = self.dialect;
-        let delimiters = Delimiters {
-            separator: dialect.separator,
-            line_end: dialect.line_end,
-        };
-        match delimiters.record(first) {
+        match self.standard.record(first) {
             Ok((record, _)) if record.len() == columns => return Ok(Some(record)),
             Err(Violation::Unclosed) => {}
             _ => return Ok(None),
@@ -281,7 +281,7 @@ impl<R: BufRead> Records<R> {
             }
         }
         let text = [first, &more.concat()].concat();
-        let record = match delimiters.record(&text) {
+        let record = match self.standard.record(&text) {
             Ok((record, [])) if record.len() == columns => record,
             _ => {
                 self.put_back(more);

@@ -1,6 +1,11 @@
-//! Parses the CSV of RFC 4180 strictly, and tells whether a file keeps to it.
+//! Reads the CSV of RFC 4180, and tells whether a file keeps to it.
+//!
+//! The `csv` crate accepts any text: it drops a stray quote, or joins all rows up to the next one.
+//! So it gets only records whose quotes have been checked.
 
-use csv::ByteRecord;
+use std::collections::VecDeque;
+
+use csv::{ByteRecord, Reader, ReaderBuilder, Terminator};
 
 /// Why a text isn't standard CSV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,39 +30,75 @@ pub(super) fn without_line_end(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }
 
-impl Delimiters {
-    /// Parses the record at the start of `text`, and returns it with the text after it.
-    pub(super) fn record(self, mut text: &[u8]) -> Result<(ByteRecord, &[u8]), Violation> {
+/// Splits one record at a time, so that another parser can take over where a record isn't valid.
+pub(super) struct Parser {
+    delimiters: Delimiters,
+    reader: Reader<VecDeque<u8>>,
+}
+
+impl Parser {
+    pub(super) fn new(delimiters: Delimiters) -> Self {
+        let reader = ReaderBuilder::new()
+            .delimiter(delimiters.separator)
+            .terminator(Terminator::Any(delimiters.line_end))
+            .has_headers(false)
+            .flexible(true)
+            // After this empty line, the reader takes no part of a cell for a byte-order mark.
+            .from_reader(VecDeque::from([delimiters.line_end]));
+        Self { delimiters, reader }
+    }
+
+    /// Parses the record at the start of `text`, which must not be an empty line. Returns it with
+    /// the text after it.
+    pub(super) fn record<'a>(
+        &mut self,
+        text: &'a [u8],
+    ) -> Result<(ByteRecord, &'a [u8]), Violation> {
+        let (written, rest) = text.split_at(self.delimiters.record_length(text)?);
+        let input = self.reader.get_mut();
+        input.extend(without_line_end(written));
+        input.push_back(self.delimiters.line_end);
+
         let mut record = ByteRecord::new();
-        loop {
-            let mut quoted = None;
-            if let Some(inner) = text.strip_prefix(b"\"") {
-                let (cell, rest) = quoted_cell(inner)?;
-                quoted = Some(cell);
-                text = rest;
-            }
-
-            let end = memchr::memchr2(self.separator, self.line_end, text).unwrap_or(text.len());
-            let is_last = text.get(end) != Some(&self.separator);
-            let mut bare = &text[..end];
-            if is_last {
-                bare = without_line_end(bare);
-            }
-            match quoted {
-                Some(cell) if bare.is_empty() => record.push_field(&cell),
-                None if !bare.contains(&b'"') => record.push_field(bare),
-                _ => return Err(Violation::StrayQuote),
-            }
-
-            text = text.get(end + 1..).unwrap_or_default();
-            if is_last {
-                return Ok((record, text));
-            }
+        match self.reader.read_byte_record(&mut record) {
+            Ok(true) => Ok((record, rest)),
+            _ => Err(Violation::Unclosed),
         }
+    }
+}
+
+impl Delimiters {
+    /// Returns the length of the first record with its line end, if its quotes are valid.
+    fn record_length(self, text: &[u8]) -> Result<usize, Violation> {
+        let mut is_quoted = false;
+        for at in memchr::memchr2_iter(b'"', self.line_end, text) {
+            if text[at] == self.line_end {
+                if is_quoted {
+                    continue;
+                }
+                return Ok(at + 1);
+            }
+
+            // A doubled quote closes the cell and opens it again.
+            let outside = match (&text[..at], &text[at + 1..]) {
+                (before, _) if !is_quoted => before.last(),
+                (_, [b'\r'] | [b'\r', b'\n', ..]) => None,
+                (_, after) => after.first(),
+            };
+            if outside.is_some_and(|byte| ![b'"', self.separator, self.line_end].contains(byte)) {
+                return Err(Violation::StrayQuote);
+            }
+            is_quoted = !is_quoted;
+        }
+        if is_quoted {
+            return Err(Violation::Unclosed);
+        }
+        Ok(text.len())
     }
 
     /// Checks a table below any titles. Returns its number of columns so far, and the first violation.
     pub(super) fn check(self, mut text: &[u8]) -> (usize, Option<Violation>) {
+        let mut parser = Parser::new(self);
         let mut columns = 1;
         loop {
             let blank = text.iter().take_while(|byte| b"\r\n".contains(byte));
@@ -65,7 +106,7 @@ impl Delimiters {
             if text.is_empty() {
                 return (columns, None);
             }
-            match self.record(text) {
+            match parser.record(text) {
                 Ok((record, rest)) if columns == 1 || record.len() == columns => {
                     columns = record.len();
                     text = rest;
@@ -96,19 +137,5 @@ impl Delimiters {
         rows.iter()
             .all(|row| row.len() > 1 && row.len() == rows[0].len())
             && rows.iter().flatten().any(is_bare)
-    }
-}
-
-/// Unescapes a cell, given the text after its opening quote. Also returns the text after the cell.
-fn quoted_cell(mut text: &[u8]) -> Result<(Vec<u8>, &[u8]), Violation> {
-    let mut cell = Vec::new();
-    loop {
-        let mark = memchr::memchr(b'"', text).ok_or(Violation::Unclosed)?;
-        cell.extend_from_slice(&text[..mark]);
-        match text[mark + 1..].strip_prefix(b"\"") {
-            Some(rest) => text = rest,
-            None => return Ok((cell, &text[mark + 1..])),
-        }
-        cell.push(b'"');
     }
 }
