@@ -1,11 +1,15 @@
 //! Tests `tina status --watch` in a pseudo-terminal.
 
-use std::{fs, os::unix::process::ExitStatusExt as _, process::Command};
+use std::{fs, io::Read as _, os::unix::process::ExitStatusExt as _, process::Command};
 
 use tina_net::client::{ClientOptions, connect, status_client};
 use tina_proto::v1::{Phase, RunStatus, WatchStatusRequest};
 
-use crate::fixtures::{Bench, ENDLESS, Up, terminal::Terminal, tina};
+use crate::fixtures::{
+    Bench, ENDLESS, Up,
+    terminal::{Terminal, pseudo_terminal},
+    tina,
+};
 
 const FOOTER: &str = "q quit";
 const CTRL_C: &str = "\x03";
@@ -100,6 +104,11 @@ fn the_view_follows_a_run_through_resizes_and_hostile_completions_to_its_end() {
     terminal.press("4");
     terminal.wait_for(&["reference answer: ", " 2J␛[?1049l␛]0;TITLE", "Esc back"]);
     assert!(terminal.is_taken_over());
+    // The sequences of F2 and F12 contain a `Q` and digits, which are keys of the view.
+    terminal.press("\x1bOQ\x1b[24~ ");
+    terminal.wait_for(&["frozen", "reference answer: ", "Esc back"]);
+    terminal.press(" \x1b");
+    terminal.wait_for(&["1 curves"]);
 
     bench.run(&["control", "stop", "r"]);
     assert_eq!(terminal.finish().code(), Some(3));
@@ -134,6 +143,29 @@ fn every_way_to_quit_restores_the_terminal_and_leaves_the_summary() {
         assert_eq!(finish(terminal).signal(), Some(number));
     }
     assert_eq!(up.status().unwrap().phase(), Phase::Starting);
+}
+
+/// Only a session's controlling terminal sends SIGHUP when it closes, and this one isn't that.
+#[test]
+fn a_terminal_that_closes_without_a_signal_ends_the_view() {
+    let bench = Bench::new();
+    let mut up = idle_coordinator(&bench);
+    let [mut controller, terminal] = pseudo_terminal().map(|side| side.try_clone().unwrap());
+    let mut view = watch_command(&bench, &["idle"])
+        .stdin(terminal.try_clone().unwrap())
+        .stdout(terminal)
+        .spawn()
+        .unwrap();
+
+    let mut written = Vec::new();
+    while !written.ends_with(b"quit") {
+        let mut byte = [0];
+        controller.read_exact(&mut byte).unwrap();
+        written.extend(byte);
+    }
+    drop(controller);
+    up.wait("the view's end", |_| view.try_wait().unwrap().is_some());
+    assert_eq!(view.wait().unwrap().signal(), Some(libc::SIGHUP));
 }
 
 #[test]

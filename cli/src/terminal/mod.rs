@@ -2,8 +2,7 @@
 //!
 //! - [`run_display`] follows the events of a run, [`progress`] prints them with a progress bar, and
 //!   [`records`] formats the lines of steps and evaluations.
-//! - [`screen`] draws the frames of a full-screen view, and [`tty`] takes the terminal over for it.
-//!   [`capabilities`] says whether the terminal can show one.
+//! - [`tty`] takes the terminal over for a full-screen view, and [`capabilities`] says whether it can show one.
 //! - [`help`] groups the commands of `tina --help`, and [`hints`] explains unknown commands and flags.
 
 pub(crate) mod bar;
@@ -13,6 +12,5 @@ pub(crate) mod hints;
 pub(crate) mod progress;
 pub(crate) mod records;
 pub(crate) mod run_display;
-pub(crate) mod screen;
 pub(crate) mod step_line;
 pub(crate) mod tty;

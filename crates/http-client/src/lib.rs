@@ -8,5 +8,3 @@ pub mod hub;
 pub mod openai;
 mod request;
 mod retry;
-
-pub use request::agent;

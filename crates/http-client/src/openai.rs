@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 use ureq::{Agent, http::Uri};
 
 use crate::{
-    request::{READ_TIMEOUT, RequestError, agent_with, body_text},
+    request::{READ_TIMEOUT, RequestError, agent, body_text},
     retry::retry_after,
 };
 
@@ -188,7 +188,7 @@ impl OpenAiServer {
             base: format!("{url}{}", if has_path { "" } else { "/v1" }),
             model: model.map(str::to_owned),
             key: key.transpose()?,
-            agent: agent_with(DEFAULT_TIMEOUT),
+            agent: agent(DEFAULT_TIMEOUT),
             timeout: DEFAULT_TIMEOUT,
             pause: INITIAL_BACKOFF,
             refuses: Default::default(),
@@ -210,7 +210,7 @@ impl OpenAiServer {
             timeout
         };
         Self {
-            agent: agent_with(read_timeout),
+            agent: agent(read_timeout),
             timeout,
             ..self
         }

@@ -96,12 +96,7 @@ impl RequestError {
 /// Creates an HTTP client with timeouts, the same TLS provider as tonic, and the system's root
 /// certificates. It honours the usual proxy environment variables. 4xx and 5xx responses are
 /// returned as responses, not as errors.
-pub fn agent() -> Agent {
-    agent_with(READ_TIMEOUT)
-}
-
-/// Like [`agent`], with a custom read timeout.
-pub(crate) fn agent_with(read_timeout: Duration) -> Agent {
+pub(crate) fn agent(read_timeout: Duration) -> Agent {
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .root_certs(RootCerts::PlatformVerifier)

@@ -7,17 +7,17 @@
 //! - `run.json`: the [`Manifest`], which lists the files of the latest snapshot and their blobs. It
 //!   is written last, so a crash during an upload leaves the previous snapshot intact.
 //!
-//! [`Store`] publishes adapters and restores snapshots. [`SnapshotWriter`] saves snapshots. `http`
-//! is the HTTP client for cloud storage.
+//! [`Store`] publishes adapters and restores snapshots. [`SnapshotWriter`] saves snapshots.
 
-mod http;
 mod manifest;
 mod saver;
 
 use std::{
     collections::{HashSet, VecDeque},
+    error::Error as _,
     fs::{self, File},
     io::{self, Write as _},
+    iter,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError,
@@ -28,7 +28,7 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{
-    ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, UpdateVersion,
+    ClientOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, UpdateVersion,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     azure::MicrosoftAzureBuilder,
     gcp::GoogleCloudStorageBuilder,
@@ -41,7 +41,6 @@ use tina_base::{
 };
 use tokio::time::timeout;
 
-use self::http::Http;
 pub use self::{
     manifest::{Manifest, ManifestError},
     saver::{PreviousSnapshot, SnapshotWriter},
@@ -103,6 +102,24 @@ fn is_unsupported(error: &object_store::Error) -> bool {
             .any(|words| text.contains(words))
 }
 
+fn client_options() -> ClientOptions {
+    ClientOptions::new()
+        // Only an endpoint that the user has named can have this scheme.
+        .with_allow_http(true)
+        // The default of 30 s is too short for a large adapter. Requests have a deadline by size.
+        .with_timeout_disabled()
+}
+
+/// The HTTP client's own message doesn't say why a request couldn't be sent.
+fn with_root_cause(error: &object_store::Error) -> String {
+    let message = error.to_string();
+    let causes = iter::successors(error.source(), |cause| (*cause).source());
+    match causes.last().map(ToString::to_string) {
+        Some(cause) if !message.contains(&cause) => format!("{message}: {cause}"),
+        _ => message,
+    }
+}
+
 /// One run's storage in a bucket or shared folder.
 #[derive(Debug)]
 pub struct Store {
@@ -138,19 +155,19 @@ impl Store {
                 .with_retry(retry)
                 // Some servers can't delete several objects at once.
                 .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true")
-                .with_http_connector(Http)
+                .with_client_options(client_options())
                 .build()
                 .map(|store| Arc::new(store) as _),
             "gs" => GoogleCloudStorageBuilder::from_env()
                 .with_url(url)
                 .with_retry(retry)
-                .with_http_connector(Http)
+                .with_client_options(client_options())
                 .build()
                 .map(|store| Arc::new(store) as _),
             "az" => MicrosoftAzureBuilder::from_env()
                 .with_url(url)
                 .with_retry(retry)
-                .with_http_connector(Http)
+                .with_client_options(client_options())
                 .build()
                 .map(|store| Arc::new(store) as _),
             // The folder must exist. Otherwise an unmounted network share would silently become a
@@ -162,7 +179,7 @@ impl Store {
             place: place.clone(),
             message: match scheme {
                 "" => format!("the folder {root} can't be opened; create or mount it: {error}"),
-                _ => error.to_string(),
+                _ => with_root_cause(&error),
             },
         })?;
         let folder = Name::from(format!("{prefix}/{run}"));
@@ -222,7 +239,7 @@ impl Store {
         let response = match timeout(deadline, response).await {
             Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(object_store::Error::NotFound { .. })) => Ok(None),
-            Ok(Err(error)) => Err(error.to_string()),
+            Ok(Err(error)) => Err(with_root_cause(&error)),
             Err(_) => Err(format!("no response within {} s", deadline.as_secs())),
         };
         self.is_down.store(response.is_err(), Ordering::Relaxed);

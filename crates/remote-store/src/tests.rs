@@ -9,6 +9,7 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, memory::InMemory,
 };
+use tina_test_support::http::{MockServer, Response};
 use tokio::sync::oneshot;
 
 use super::*;
@@ -357,4 +358,38 @@ async fn a_shared_folder_is_a_store_too() {
     store.restore(&state, &back).await.unwrap();
     assert_eq!(contents(&back), contents(&fixture.run()));
     assert_eq!(fs::read_dir(root.join("mine/blobs")).unwrap().count(), 4);
+}
+
+async fn first_s3_error(endpoint: &str) -> String {
+    let objects = AmazonS3Builder::new()
+        .with_client_options(client_options())
+        .with_retry(RetryConfig {
+            max_retries: 0,
+            ..RetryConfig::default()
+        })
+        .with_bucket_name("mine")
+        .with_access_key_id("id")
+        .with_secret_access_key("secret")
+        .with_endpoint(endpoint)
+        .build()
+        .unwrap();
+    let store = Store::over(Arc::new(objects), "run".into(), "s3://mine/run".into());
+    store.latest().await.unwrap_err().to_string()
+}
+
+/// S3 returns a redirect without a `Location` header if a bucket isn't in `AWS_REGION`.
+#[tokio::test]
+async fn a_wrong_region_is_named() {
+    let server = MockServer::start(|_| Response::new(301));
+    let error = first_s3_error(&server.url()).await;
+    assert!(error.contains("incorrectly configured region"), "{error}");
+}
+
+#[tokio::test]
+async fn a_failed_connection_is_reported_with_its_cause() {
+    // A socket that doesn't listen refuses connections, and keeps other tests off its port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let error = first_s3_error(&format!("http://{}", socket.local_addr().unwrap())).await;
+    assert!(error.contains("os error"), "{error}");
 }

@@ -21,7 +21,6 @@ mod workers;
 use std::{
     cell::RefCell,
     io::{self, IsTerminal as _},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -30,7 +29,7 @@ use tina_proto::v1::{RunStatus, WatchStatusRequest};
 use tokio::time::sleep;
 
 use self::{
-    keys::{Key, KeyReader},
+    keys::Key,
     signals::{Signal, Signals},
     state::ViewState,
 };
@@ -40,7 +39,6 @@ use crate::{
     cluster::target::Target,
     terminal::{
         capabilities,
-        screen::Screen,
         tty::{self, Tty},
     },
 };
@@ -56,7 +54,7 @@ const DEFAULT_SIZE: Size = Size::new(80, 24);
 pub(super) fn is_available() -> bool {
     io::stdin().is_terminal()
         && io::stdout().is_terminal()
-        && tty::is_foreground(io::stdout())
+        && tty::is_foreground()
         && capabilities::has_full_screen()
 }
 
@@ -104,9 +102,7 @@ enum Closed {
 
 /// The terminal, with what it shows.
 struct Console {
-    tty: Arc<Tty>,
-    screen: Screen,
-    keys: KeyReader,
+    tty: Tty,
     /// The size and time of the last frame, unless another is due at once.
     last_frame: Option<(Size, Instant)>,
 }
@@ -114,9 +110,7 @@ struct Console {
 impl Console {
     fn new() -> io::Result<Self> {
         Ok(Self {
-            tty: Tty::new(io::stdin(), io::stdout())?,
-            screen: Screen::from_environment(),
-            keys: KeyReader::default(),
+            tty: Tty::new()?,
             last_frame: None,
         })
     }
@@ -151,15 +145,15 @@ impl Console {
         match signal {
             Signal::End(number) => return Ok(Some(Closed::BySignal(number))),
             Signal::Suspend => {
-                self.tty.leave();
+                tty::leave();
                 signals::act_by_default(libc::SIGTSTP);
             }
             // SIGSTOP can't be caught, so a shell may have used the terminal meanwhile.
             Signal::Continue => {
-                if self.tty.is_entered() && self.tty.is_foreground() {
+                if tty::is_entered() && tty::is_foreground() {
                     self.enter()?;
                 } else {
-                    self.tty.leave();
+                    tty::leave();
                 }
             }
         }
@@ -168,41 +162,44 @@ impl Console {
 
     fn tick(&mut self, state: &mut ViewState) -> io::Result<Option<Closed>> {
         let now = Instant::now();
-        if !self.tty.is_foreground() || !state.has_something_to_show(now) {
+        if !tty::is_foreground() || !state.has_something_to_show(now) {
             return Ok(None);
         }
-        if !self.tty.is_entered() {
+        if !tty::is_entered() {
             self.enter()?;
         }
 
-        for key in self.keys.read(&self.tty.read()?, now) {
-            match key {
-                Key::Quit => return Ok(Some(Closed::ByKey)),
-                Key::Redraw => self.screen.invalidate(),
-                Key::Navigate(navigation) => state.navigate(navigation),
+        while let Some(key) = self.tty.next_key()? {
+            match keys::meaning(key) {
+                None => continue,
+                Some(Key::Quit) => return Ok(Some(Closed::ByKey)),
+                Some(Key::Redraw) => self.tty.invalidate(),
+                Some(Key::Navigate(navigation)) => state.navigate(navigation),
+                Some(Key::Signal(signal)) => {
+                    tty::leave_with_signal(signal)?;
+                    return Ok(None);
+                }
             }
             self.last_frame = None;
         }
 
-        let size = self.tty.size().unwrap_or(DEFAULT_SIZE);
+        let size = tty::window_size(io::stdout()).unwrap_or(DEFAULT_SIZE);
         let is_current = |(drawn, at)| drawn == size && now - at < FRAME_INTERVAL;
         if !self.last_frame.is_some_and(is_current) {
-            let frame = layout::draw(state, size, now);
-            self.tty.write(&self.screen.update(frame))?;
+            self.tty.draw(layout::draw(state, size, now))?;
             self.last_frame = Some((size, now));
         }
         Ok(None)
     }
 
     fn enter(&mut self) -> io::Result<()> {
-        self.screen.invalidate();
         self.last_frame = None;
         self.tty.enter()
     }
 
     /// Gives the terminal back, and leaves the summary of `last` on it, unless it has been closed.
     fn close(self, last: Option<&RunStatus>) {
-        self.tty.leave();
+        tty::leave();
         if let Some(status) = last {
             let _ = crate::output::write(&text::to_text(status));
         }

@@ -15,7 +15,7 @@ use ureq::{
 
 use crate::{
     hub::{environment::Environment, is_plain},
-    request::{RequestError, agent_with, text},
+    request::{RequestError, agent, text},
     retry::{MAX_RETRY_WAIT, pause, retried, retry_after},
 };
 
@@ -73,7 +73,7 @@ impl Client {
             kind,
             repo: repo.to_owned(),
             token: environment.token.clone(),
-            agent: agent_with(environment.timeout),
+            agent: agent(environment.timeout),
             timeout: environment.timeout,
             max_retry_wait: MAX_RETRY_WAIT,
         }
@@ -83,7 +83,7 @@ impl Client {
     /// cache.
     pub(crate) fn without_retries(&self) -> Self {
         Self {
-            agent: agent_with(self.timeout.min(TIMEOUT_WITH_CACHE)),
+            agent: agent(self.timeout.min(TIMEOUT_WITH_CACHE)),
             max_retry_wait: Duration::ZERO,
             ..self.clone()
         }
