@@ -1,5 +1,7 @@
 //! Tests prompt rendering: chat template arguments, system messages and stop tokens.
 
+use std::assert_matches;
+
 use tina_data::{DataError, Example, Prompt, PromptRenderer};
 use tina_model::{ChatMessage, TextModel, open_text};
 
@@ -62,7 +64,7 @@ fn a_system_message_that_the_template_has_no_place_for_is_refused() {
     let refuses = "{% if messages[0].role == 'system' %}{{ raise_exception('no') }}{% endif %}";
     for template in [ignores, refuses] {
         let error = ask(template, &system).unwrap_err();
-        assert!(matches!(error, DataError::NoSystemRole), "{error}");
+        assert_matches!(error, DataError::NoSystemRole);
         assert!(
             error.to_string().contains("data.prompt_template"),
             "{error}"
@@ -70,7 +72,7 @@ fn a_system_message_that_the_template_has_no_place_for_is_refused() {
     }
     // An error that is unrelated to the system message is reported with the template's own text.
     let error = ask("{{ raise_exception('no') }}", &system).unwrap_err();
-    assert!(matches!(error, DataError::Render { .. }), "{error}");
+    assert_matches!(error, DataError::Render { .. });
 }
 
 #[test]

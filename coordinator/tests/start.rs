@@ -1,6 +1,6 @@
 //! Tests how a coordinator starts, what it refuses, and which callers it answers.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use tina_base::Role;
 use tina_config::RunConfig;
@@ -92,13 +92,10 @@ fn an_overwrite_that_can_not_begin_deletes_nothing() {
     let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = format!("cluster.listen=\"{}\"", busy.local_addr().unwrap());
     let error = refused(config(folder.path(), &[&port]), false, true);
-    assert!(matches!(error, CoordinatorError::Services(_)), "{error}");
+    assert_matches!(error, CoordinatorError::Services(_));
     let missing = format!("data.source={}/none.jsonl", folder.path().display());
     let error = refused(config(folder.path(), &[&missing]), false, true);
-    assert!(
-        matches!(error, CoordinatorError::Prepare(PrepareError::Data(_))),
-        "{error}"
-    );
+    assert_matches!(error, CoordinatorError::Prepare(PrepareError::Data(_)));
     assert!(all_there());
 }
 
@@ -155,7 +152,7 @@ fn without_the_token_only_health_answers() {
         assert_eq!(next().await, tonic_health::ServingStatus::NotServing.into());
     });
     let error = coordinator.finish().unwrap_err();
-    assert!(matches!(error, CoordinatorError::Interrupted(_)), "{error}");
+    assert_matches!(error, CoordinatorError::Interrupted(_));
 }
 
 #[test]

@@ -97,9 +97,9 @@ fn decoded_log_probs(
     }
 
     let mut logprobs = vec![log_prob(&logits, tokens[1])];
-    for pair in tokens[1..].windows(2) {
-        decoder.decode(cache, &[(0, pair[0])], Some(adapter), &mut logits)?;
-        logprobs.push(log_prob(&logits, pair[1]));
+    for &[token, next] in tokens[1..].array_windows() {
+        decoder.decode(cache, &[(0, token)], Some(adapter), &mut logits)?;
+        logprobs.push(log_prob(&logits, next));
     }
     cache.release(0);
     Ok(logprobs)

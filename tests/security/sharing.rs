@@ -176,7 +176,7 @@ impl Project {
 
 fn read_all(path: &Path) -> String {
     let Ok(entries) = fs::read_dir(path) else {
-        return String::from_utf8_lossy(&fs::read(path).unwrap()).into_owned();
+        return String::from_utf8_lossy_owned(fs::read(path).unwrap());
     };
     entries
         .map(|entry| read_all(&entry.unwrap().path()))

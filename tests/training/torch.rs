@@ -45,7 +45,7 @@ fn up(bench: &Bench, device: &str) -> Command {
 
 fn error_of(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    let error = String::from_utf8_lossy_owned(output.stderr);
     assert_eq!(output.status.code(), Some(1), "{error}");
     error
 }

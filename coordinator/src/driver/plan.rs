@@ -90,8 +90,8 @@ fn first_prompts(prepared: &PreparedRun) -> Vec<Arc<Prompt>> {
 /// Estimates how many tokens a worker prefills for a prompt. The prefix that all prompts share,
 /// such as the system prompt, is cached.
 fn prefill_tokens(prompts: &[Arc<Prompt>]) -> f64 {
-    let pairs = prompts.windows(2);
-    let shared = pairs.map(|pair| shared_prefix_len(&pair[0].tokens, &pair[1].tokens));
+    let pairs = prompts.array_windows();
+    let shared = pairs.map(|[one, next]| shared_prefix_len(&one.tokens, &next.tokens));
     let shared = shared.min().unwrap_or(0);
     mean(prompts.iter().map(|one| (one.tokens.len() - shared) as f64))
 }

@@ -69,7 +69,9 @@ pub(crate) fn find(curve: &[(u64, f64)], shape: Extremum) -> Option<u64> {
     let whole = window / 2..values.len() - window / 2;
     let smooth = &smoothed(&values, window)[whole.clone()];
 
-    let jumps = values.windows(2).map(|pair| (pair[1] - pair[0]).powi(2));
+    let jumps = values
+        .array_windows()
+        .map(|[before, after]| (after - before).powi(2));
     let noise = (jumps.sum::<f64>() / (2.0 * (values.len() - 1) as f64)).sqrt();
     let most = smooth.iter().map(|value| value.abs()).fold(0.0, f64::max);
     // Rounding errors in a flat curve must not count as a turning point.

@@ -1,6 +1,6 @@
 //! Tests the dashboard's JSON API.
 
-use std::{fs, time::Duration};
+use std::{assert_matches, fs, time::Duration};
 
 use serde_json::Value;
 use tina_base::RoundId;
@@ -384,7 +384,7 @@ fn missing_and_damaged_runs_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let error = Runs::open(folder.path()).unwrap_err().to_string();
     assert!(error.contains("no run found"), "{error}");
-    assert!(matches!(save(folder.path()), Err(DashboardError::NoRun(_))));
+    assert_matches!(save(folder.path()), Err(DashboardError::NoRun(_)));
     fs::write(
         folder.path().join(JOURNAL_FILE),
         "no database, and long enough to say so",
@@ -404,8 +404,9 @@ fn missing_and_damaged_runs_are_reported() {
         &["log", "x", "../config.toml"],
         &[""],
     ] {
-        assert!(
-            matches!(runs.respond(path), Err(DashboardError::Unknown(_))),
+        assert_matches!(
+            runs.respond(path),
+            Err(DashboardError::Unknown(_)),
             "{path:?}"
         );
     }

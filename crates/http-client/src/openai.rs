@@ -474,6 +474,8 @@ fn status_error(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tina_test_support::http::{MockServer, Request, Response};
 
     use super::*;
@@ -578,7 +580,7 @@ mod tests {
         server.set_state(RequestState::Sent(
             Instant::now().checked_sub(MAX_SILENCE).unwrap(),
         ));
-        assert!(matches!(server.outage(), Some(Outage::Silent(_))));
+        assert_matches!(server.outage(), Some(Outage::Silent(_)));
         server.slowest_answer_ms.store(100_000, Relaxed);
         assert_eq!(server.outage(), None);
     }

@@ -340,6 +340,8 @@ impl TextModel {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -392,7 +394,7 @@ mod tests {
         ];
         for text in cases {
             let error = text.parse::<ModelSource>().unwrap_err();
-            assert!(matches!(error, ModelError::BadSource { .. }), "{text}");
+            assert_matches!(error, ModelError::BadSource { .. }, "{text}");
             assert!(error.to_string().contains("write hf:ORG/NAME"), "{error}");
         }
     }

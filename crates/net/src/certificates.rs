@@ -195,7 +195,7 @@ fn sign(
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
+    use std::{assert_matches, os::unix::fs::PermissionsExt as _};
 
     use super::*;
 
@@ -240,10 +240,7 @@ mod tests {
         let key = folder.path().join("worker.key");
         fs::write(&key, "mine").unwrap();
         let error = make_certificates(&options(folder.path())).unwrap_err();
-        assert!(
-            matches!(&error, CertsError::Exists(path) if *path == key),
-            "{error}"
-        );
+        assert_matches!(&error, CertsError::Exists(path) if *path == key);
         assert_eq!(fs::read_to_string(&key).unwrap(), "mine");
         assert!(
             !folder.path().join("ca.key").exists(),
@@ -267,10 +264,7 @@ mod tests {
                 days,
                 ..options(folder.path())
             };
-            assert!(matches!(
-                make_certificates(&options),
-                Err(CertsError::Days(_))
-            ));
+            assert_matches!(make_certificates(&options), Err(CertsError::Days(_)));
         }
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }

@@ -358,6 +358,8 @@ clients! {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn options(url: &str, ca: bool) -> ClientOptions {
@@ -403,13 +405,10 @@ mod tests {
         let mut with_identity = options("127.0.0.1:1", false);
         with_identity.identity = identity();
         let error = connect(&with_identity).await.unwrap_err();
-        assert!(matches!(error, ClientError::NoTls { .. }), "{error}");
+        assert_matches!(error, ClientError::NoTls { .. });
         with_identity.ca_pem = Some(b"none".to_vec());
         let error = connect(&with_identity).await.unwrap_err();
-        assert!(
-            matches!(error, ClientError::BadCertificate { .. }),
-            "{error}"
-        );
+        assert_matches!(error, ClientError::BadCertificate { .. });
         assert!(!error.to_string().contains("s3cret"), "{error}");
     }
 

@@ -280,6 +280,8 @@ fn server(tls: Option<&ServerTls>) -> Result<Server, Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -291,15 +293,9 @@ mod tests {
             assert!(may(local, false, false).is_ok());
         }
         for open in ["0.0.0.0", "::", "10.0.0.1"] {
-            assert!(matches!(
-                may(open, false, true),
-                Err(ListenError::NoToken(_))
-            ));
-            assert!(matches!(
-                may(open, false, false),
-                Err(ListenError::NoToken(_))
-            ));
-            assert!(matches!(may(open, true, false), Err(ListenError::NoTls(_))));
+            assert_matches!(may(open, false, true), Err(ListenError::NoToken(_)));
+            assert_matches!(may(open, false, false), Err(ListenError::NoToken(_)));
+            assert_matches!(may(open, true, false), Err(ListenError::NoTls(_)));
             assert!(may(open, true, true).is_ok());
         }
     }

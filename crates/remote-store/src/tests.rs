@@ -1,5 +1,5 @@
 use std::{
-    fmt,
+    assert_matches, fmt,
     sync::atomic::{AtomicUsize, Ordering},
 };
 
@@ -293,7 +293,7 @@ async fn of_two_coordinators_with_one_run_the_one_that_was_there_first_ends() {
     second.save(&fixture.run(), "id", 1).await.unwrap();
     for _ in 0..2 {
         let error = first.save(&fixture.run(), "id", 3).await.unwrap_err();
-        assert!(matches!(&error, StoreError::Taken { writer, .. } if writer == "second"));
+        assert_matches!(&error, StoreError::Taken { writer, .. } if writer == "second");
     }
     second.save(&fixture.run(), "id", 2).await.unwrap();
     assert_eq!(fixture.restored().await.0, 2);

@@ -99,7 +99,9 @@ impl Comparison {
     /// zero advantage.
     pub fn has_nonzero_advantage(&self, group: &[Arc<Completion>]) -> bool {
         let values: Vec<f64> = self.values(group).into_iter().flatten().collect();
-        values.windows(2).any(|pair| pair[0] != pair[1])
+        values
+            .array_windows()
+            .any(|[before, after]| before != after)
     }
 }
 

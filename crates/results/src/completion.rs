@@ -158,8 +158,8 @@ fn versions(spans: &[v1::VersionSpan], tokens: usize) -> Result<Vec<Version>, In
 
 /// Rejects versions that don't increase, because a worker never returns to an older adapter.
 fn only_newer(versions: Vec<Version>) -> Result<Vec<Version>, InvalidCompletion> {
-    for pair in versions.windows(2) {
-        let (from, to) = (pair[0].step, pair[1].step);
+    for [before, after] in versions.array_windows() {
+        let (from, to) = (before.step, after.step);
         if from >= to {
             return Err(InvalidCompletion::OlderVersion { from, to });
         }

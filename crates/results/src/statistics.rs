@@ -257,7 +257,9 @@ fn wilson(p: f64, n: f64) -> (f64, f64) {
 /// Returns the 2.5th and 97.5th percentiles of the mean over [`RESAMPLES`] resamples with
 /// replacement (Efron's percentile bootstrap).
 fn bootstrap(values: &[f64]) -> (f64, f64) {
-    let flat = values.windows(2).all(|pair| pair[0] == pair[1]);
+    let flat = values
+        .array_windows()
+        .all(|[before, after]| before == after);
     if flat && let Some(&value) = values.first() {
         return (value, value);
     }

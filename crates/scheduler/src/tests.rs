@@ -10,7 +10,7 @@ mod pacing;
 mod progress;
 mod scaling;
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use tina_base::RoundId;
 use tina_config::{SftTargets, StageSchedule};
@@ -497,7 +497,7 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
 
     let hello = v1::LearnerHello::default();
     let commands = fixture.send(Event::LearnerHello(LEARNER, Address::default(), hello));
-    assert!(matches!(commands, [Command::Stop(LEARNER, ..)]));
+    assert_matches!(commands, [Command::Stop(LEARNER, ..)]);
 
     for (place, of) in [version(0), version(1)].into_iter().enumerate() {
         if place == 1 {

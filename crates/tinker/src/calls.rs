@@ -205,6 +205,8 @@ impl<T> CallQueue<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rand::{SeedableRng as _, seq::SliceRandom as _};
 
     use super::*;
@@ -258,7 +260,7 @@ mod tests {
             .await
             .unwrap()
             .unwrap();
-        assert!(matches!(&*lost, Reply::Json(lost) if lost["category"] == "server"));
+        assert_matches!(&*lost, Reply::Json(lost) if lost["category"] == "server");
     }
 
     #[test]

@@ -317,6 +317,8 @@ fn names(folder: &Path) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -348,11 +350,9 @@ mod tests {
             "tinker://s1/other/a",
             "tinker://s1/weights/",
         ] {
-            assert!(
-                matches!(
-                    wrong.parse::<TinkerPath>(),
-                    Err(HttpError { status: 400, .. })
-                ),
+            assert_matches!(
+                wrong.parse::<TinkerPath>(),
+                Err(HttpError { status: 400, .. }),
                 "{wrong}"
             );
         }

@@ -322,8 +322,8 @@ impl Tensor {
                 let starts = indices(&sparse.crow_indices)?;
                 let places = indices(&sparse.col_indices)?;
                 let (values, mut all) = (self.values(&sparse.values)?, vec![0.0; size]);
-                for (row, bounds) in starts.windows(2).enumerate() {
-                    for at in bounds[0] as usize..(bounds[1] as usize).min(values.len()) {
+                for (row, &[start, end]) in starts.array_windows().enumerate() {
+                    for at in start as usize..(end as usize).min(values.len()) {
                         let column = places
                             .get(at)
                             .filter(|at| (0.0..columns as f64).contains(at));

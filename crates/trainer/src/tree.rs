@@ -165,8 +165,8 @@ pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<No
     }
     cuts.push(passes.len());
 
-    cuts.windows(2)
-        .map(|cut| covering_nodes(nodes, &passes[cut[0]..cut[1]]))
+    cuts.array_windows()
+        .map(|&[start, end]| covering_nodes(nodes, &passes[start..end]))
         .collect()
 }
 

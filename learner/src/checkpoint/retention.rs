@@ -75,7 +75,10 @@ mod tests {
             let newest = kept[kept.len() - 1];
             assert_eq!(kept.len() as u64, newest.min(10) + 1);
             assert_eq!(kept[kept.len() - 2], newest - 1);
-            let replayed = kept.windows(2).map(|pair| pair[1] - pair[0] - 1).max();
+            let replayed = kept
+                .array_windows()
+                .map(|[before, after]| after - before - 1)
+                .max();
             assert!(replayed.unwrap() * 5 <= newest, "{kept:?}");
         });
     }

@@ -1,6 +1,7 @@
 //! Tests data-parallel ranks over loopback, with a local trainer as rank 0.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     path::Path,
     sync::{Arc, Mutex},
@@ -144,7 +145,7 @@ impl Stage {
         let mut client = ranks_client(channel, options.interceptor().unwrap());
         let joined = client.join(ReceiverStream::new(outgoing)).await;
         rank.commands = Some(joined.unwrap().into_inner());
-        assert!(matches!(rank.receive().await, Ok(Command::Welcome(_))));
+        assert_matches!(rank.receive().await, Ok(Command::Welcome(_)));
         rank.send(Message::Ready(ready)).await;
         rank
     }
@@ -448,7 +449,7 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
     let mut liar = stage.by_hand("liar", stage.matching_ready_message()).await;
     ready(&mut ranks, 1).await;
     let lies = tokio::spawn(async move {
-        assert!(matches!(liar.receive().await, Ok(Command::Frame(_))));
+        assert_matches!(liar.receive().await, Ok(Command::Frame(_)));
         let frame = RankFrame {
             data: trial::answer(),
             is_last: true,
@@ -489,10 +490,7 @@ async fn a_step_that_is_cancelled_while_it_waits_ends_and_changes_nothing() {
         .await
         .unwrap()
         .unwrap();
-    assert!(matches!(
-        outcome,
-        Err(LearnerError::Train(TrainError::Cancelled))
-    ));
+    assert_matches!(outcome, Err(LearnerError::Train(TrainError::Cancelled)));
     assert_eq!(
         (version, stage.listener.as_ref().unwrap().ranks.count()),
         (0, 0)
@@ -537,10 +535,7 @@ async fn a_rank_of_another_model_arithmetic_or_without_the_token_is_refused() {
     )
     .await;
     let error = outcome.unwrap().unwrap_err();
-    assert!(
-        matches!(error, LearnerError::Session(SessionError::Refused { .. })),
-        "{error}"
-    );
+    assert_matches!(error, LearnerError::Session(SessionError::Refused { .. }));
     assert!(error.to_string().contains("token"), "{error}");
 }
 
@@ -596,7 +591,7 @@ async fn a_slow_rank_is_awaited_until_it_stops_making_progress() {
     let operations = tina_model::OperationCounter::default();
     let counter = operations.clone();
     let training = spawn_blocking(move || counter.count(|| train(trainer)));
-    assert!(matches!(slow.receive().await, Ok(Command::Frame(_))));
+    assert_matches!(slow.receive().await, Ok(Command::Frame(_)));
 
     for _ in 0..3 {
         let before = operations.total();

@@ -1,6 +1,6 @@
 //! Tests a learner with a simulated coordinator, over loopback.
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use tina_config::RunConfig;
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter};
@@ -435,7 +435,7 @@ async fn a_learner_that_is_ended_before_the_run_is_over_says_so() {
     };
     peer.send(Command::Stop(stop)).await;
     let ended = running.end().await;
-    assert!(matches!(ended, Err(LearnerError::Stopped(_))), "{ended:?}");
+    assert_matches!(ended, Err(LearnerError::Stopped(_)));
 }
 
 #[tokio::test]
@@ -649,7 +649,7 @@ async fn a_model_that_cannot_be_had_is_told_to_the_coordinator() {
     let reported = peer.failed().await;
     assert!(reported.contains("config.json"), "{reported}");
     drop(peer);
-    assert!(matches!(running.end().await, Err(LearnerError::Model(_))));
+    assert_matches!(running.end().await, Err(LearnerError::Model(_)));
 }
 
 #[tokio::test]

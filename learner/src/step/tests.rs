@@ -1,6 +1,6 @@
 //! Tests whole training steps on a tiny random model.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use candle_core::{Device, Tensor};
 use tina_config::StageSchedule;
@@ -588,7 +588,7 @@ fn a_step_that_is_cancelled_changes_nothing() {
     progress.cancel();
     let before = trainer.version.clone();
     let error = trainer.step(&batch, &progress).unwrap_err();
-    assert!(matches!(error, LearnerError::Train(TrainError::Cancelled)));
+    assert_matches!(error, LearnerError::Train(TrainError::Cancelled));
     assert_eq!(
         (trainer.version.clone(), trainer.trainer.updates()),
         (before, 0)

@@ -160,7 +160,9 @@ fn spread(sequences: &[TrainingSequence]) -> Vec<TrainingSequence> {
 
 /// Two different models can agree on log-probs that are all alike, such as those of certain tokens.
 fn are_same(student: &[f32], teacher: &[f32]) -> bool {
-    let varies = student.windows(2).any(|pair| pair[0] != pair[1]);
+    let varies = student
+        .array_windows()
+        .any(|[before, after]| before != after);
     let mut pairs = student.iter().zip(teacher);
     varies && pairs.all(|(own, other)| (own - other).abs() <= MAX_ROUNDING * own.abs())
 }

@@ -1,6 +1,7 @@
 //! Tests a worker with a simulated coordinator, over loopback.
 
 use std::{
+    assert_matches,
     sync::{Mutex, atomic::AtomicU32},
     time::Duration,
 };
@@ -490,10 +491,7 @@ async fn a_version_that_cannot_be_fetched_is_answered_with_the_reason() {
 async fn a_wrong_token_ends_the_worker_at_once() {
     for token in [None, Some("wrong")] {
         let error = Stage::new(token).await.end().await.unwrap_err();
-        assert!(
-            matches!(error, WorkerError::Session(SessionError::Refused { .. })),
-            "{error}"
-        );
+        assert_matches!(error, WorkerError::Session(SessionError::Refused { .. }));
         assert!(error.to_string().contains("token"), "{error}");
     }
 }
@@ -529,10 +527,7 @@ async fn a_worker_gives_up_on_a_coordinator_that_stays_away() {
     };
     let start = Instant::now();
     let error = run(options, std::future::pending()).await.unwrap_err();
-    assert!(
-        matches!(error, WorkerError::Session(SessionError::Away { .. })),
-        "{error}"
-    );
+    assert_matches!(error, WorkerError::Session(SessionError::Away { .. }));
     assert!(error.to_string().contains(&url), "{error}");
     assert!(start.elapsed() >= give_up_after);
 }
@@ -553,10 +548,7 @@ async fn a_worker_gives_up_as_soon_as_its_timeout_is_over() {
     let start = tokio::time::Instant::now();
     let error = run(options, std::future::pending()).await.unwrap_err();
     let waited = start.elapsed();
-    assert!(
-        matches!(error, WorkerError::Session(SessionError::Away { .. })),
-        "{error}"
-    );
+    assert_matches!(error, WorkerError::Session(SessionError::Away { .. }));
     // Tokio rounds each timer up to a whole millisecond.
     let latest = give_up_after + Duration::from_millis(10);
     assert!((give_up_after..latest).contains(&waited), "{waited:?}");

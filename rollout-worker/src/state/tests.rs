@@ -1,4 +1,4 @@
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use tina_proto::v1::{
     Cancel, Completion, CompletionAck, DeviceInfo, RunSpec, VersionSpan, WorkerStop,
@@ -192,12 +192,9 @@ fn a_welcomed_worker_loads_the_model_then_adapters_then_samples() {
 fn a_command_before_the_welcome_breaks_the_protocol() {
     let mut state = WorkerState::new(WorkerHello::default());
     state.connected();
-    assert!(matches!(
-        state.command(sample(1, &[0]))[..],
-        [Action::Fail(_)]
-    ));
+    assert_matches!(state.command(sample(1, &[0]))[..], [Action::Fail(_)]);
     let no_spec = Command::Welcome(WorkerWelcome::default());
-    assert!(matches!(state.command(no_spec)[..], [Action::Fail(_)]));
+    assert_matches!(state.command(no_spec)[..], [Action::Fail(_)]);
 }
 
 #[test]

@@ -88,6 +88,8 @@ fn is_literal_backslash(letter: u8, rest: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -134,8 +136,9 @@ mod tests {
             "{}",
             r"\",
         ] {
-            assert!(
-                matches!(escape_backslashes(correct.as_bytes()), Cow::Borrowed(_)),
+            assert_matches!(
+                escape_backslashes(correct.as_bytes()),
+                Cow::Borrowed(_),
                 "{correct}"
             );
         }

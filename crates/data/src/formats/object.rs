@@ -211,6 +211,8 @@ pub fn text(value: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
 
     use super::*;
@@ -223,7 +225,7 @@ mod tests {
             "e": null, "f": [null, "1e999", 12], "g": "NaN \\\" 1.50", "h": "123456789.123456789123"});
         assert_eq!(Value::Object(object(text).unwrap()), expected);
         let unchanged = r#"{"a": 3, "b": "x"}"#;
-        assert!(matches!(exact(unchanged), Cow::Borrowed(_)));
+        assert_matches!(exact(unchanged), Cow::Borrowed(_));
         for broken in [
             "{\"a\": 01}",
             "{\"a\": 1x}",

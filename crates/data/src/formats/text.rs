@@ -347,7 +347,7 @@ mod tests {
             let file = format!("question,answer\n{text},1\n");
             let (bytes, _, is_lossy) = Encoding::for_label(label.as_bytes()).unwrap().encode(&file);
             assert!(!is_lossy, "{text}");
-            let found = String::from_utf8_lossy(&read_bytes(&bytes)).into_owned();
+            let found = String::from_utf8_lossy_owned(read_bytes(&bytes));
             if found != file {
                 misses.push(found);
             }

@@ -192,6 +192,8 @@ fn number(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -237,8 +239,8 @@ mod tests {
         );
         // Single-letter answers are treated as class labels, not multiple choice, if the prompt
         // doesn't list any choices.
-        assert!(matches!(kind(&letters, true), TargetKind::Label(_)));
-        assert!(matches!(kind(&letters, false), TargetKind::Label(_)));
+        assert_matches!(kind(&letters, true), TargetKind::Label(_));
+        assert_matches!(kind(&letters, false), TargetKind::Label(_));
         assert_eq!(
             kind(&|number| format!("${number}.5"), false),
             TargetKind::Extract

@@ -45,7 +45,11 @@ impl SignalForecast {
             });
             let several = rewards.filter(|rewards| rewards.len() > 1);
             let same: Vec<bool> = several
-                .map(|rewards| rewards.windows(2).all(|pair| pair[0] == pair[1]))
+                .map(|rewards| {
+                    rewards
+                        .array_windows()
+                        .all(|[before, after]| before == after)
+                })
                 .collect();
             match same.len() {
                 0 => 1.0,

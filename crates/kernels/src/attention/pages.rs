@@ -137,7 +137,7 @@ impl PageWrites {
 
         let mut pages: Vec<u32> = writes.iter().map(|write| write.page).collect();
         pages.sort_unstable();
-        let is_distinct = pages.windows(2).all(|pair| pair[0] != pair[1]);
+        let is_distinct = pages.array_windows().all(|[before, after]| before != after);
         assert!(is_distinct, "two sequences write to the same KV page");
         Self(writes)
     }

@@ -249,7 +249,10 @@ pub struct DeltaSequence<'a> {
 /// When the length of a slice doesn't fit the shapes, or the rows of two sequences overlap.
 pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaSequence<'_>], out: &mut [f32]) {
     let heads = input.heads;
-    assert!(runs.windows(2).all(|w| w[0].rows.end <= w[1].rows.start));
+    assert!(
+        runs.array_windows()
+            .all(|[before, after]| before.rows.end <= after.rows.start)
+    );
     let out = Shared::new(out);
     let rows: Vec<Range<usize>> = runs.iter().map(|run| run.rows.clone()).collect();
     let states: Vec<_> = runs.iter_mut().map(|r| Shared::new(r.state)).collect();

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use serde_json::{Value, json};
 
 use super::*;
@@ -299,10 +301,7 @@ fn what_is_not_served_is_refused_by_name() {
     ];
     for (change, expected) in cases {
         let error = with(smollm2(), change.clone()).unwrap_err();
-        assert!(
-            matches!(error, ModelError::Unsupported(_)),
-            "{change}: {error}"
-        );
+        assert_matches!(error, ModelError::Unsupported(_), "{change}: {error}");
         assert!(error.to_string().contains(expected), "{change}: {error}");
     }
 }
@@ -348,7 +347,7 @@ fn impossible_values_are_errors_that_name_the_key() {
     ];
     for (change, expected) in cases {
         let error = with(smollm2(), change.clone()).unwrap_err();
-        assert!(matches!(error, ModelError::Config(_)), "{change}: {error}");
+        assert_matches!(error, ModelError::Config(_), "{change}: {error}");
         assert!(error.to_string().contains(expected), "{change}: {error}");
     }
     assert!(ModelConfig::from_hf_json("{").is_err());

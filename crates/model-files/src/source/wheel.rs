@@ -211,8 +211,7 @@ fn run(command: &mut Command, scratch: &Path, deadline: Duration) -> Result<Stri
             }
         }
     };
-    let read =
-        |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+    let read = |path: &Path| String::from_utf8_lossy_owned(fs::read(path).unwrap_or_default());
     if status.success() {
         return Ok(read(&out));
     }

@@ -71,8 +71,7 @@ impl Pieces {
                 text.extend_from_slice(&self.bytes[begin as usize..end as usize]);
             }
         }
-        String::from_utf8(text)
-            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+        String::from_utf8_lossy_owned(text)
     }
 }
 

@@ -2,6 +2,7 @@
 //! corrupt data.
 
 use std::{
+    assert_matches,
     pin::Pin,
     sync::{
         Mutex,
@@ -221,10 +222,7 @@ async fn other_bytes_under_the_name_are_refused() {
     bytes[500] ^= 1;
     store.adapters.put(version.clone(), bytes.clone().into());
     let error = transport.fetch(&version).await.unwrap_err();
-    assert!(
-        matches!(error, TransportError::WrongContent { .. }),
-        "{error}"
-    );
+    assert_matches!(error, TransportError::WrongContent { .. });
     let (_, transport) = serve().await;
     let published = transport.publish(&version, &bytes.clone().into()).await;
     let error = published.unwrap_err().to_string();
@@ -247,14 +245,14 @@ async fn an_adapter_that_comes_by_no_link_is_fetched() {
 async fn an_unknown_version_is_refused_at_once() {
     let (store, transport) = serve().await;
     let error = transport.fetch(&adapter(10).0).await.unwrap_err();
-    assert!(matches!(error, TransportError::Refused { .. }), "{error}");
+    assert_matches!(error, TransportError::Refused { .. });
     assert_eq!(store.offsets.lock().unwrap().len(), 1);
     let nameless = PolicyVersion {
         step: 1,
         digest: vec![1, 2],
     };
     let error = transport.fetch(&nameless).await.unwrap_err();
-    assert!(matches!(error, TransportError::BadDigest(_)), "{error}");
+    assert_matches!(error, TransportError::BadDigest(_));
 }
 
 #[tokio::test]
@@ -349,18 +347,18 @@ async fn a_local_upload_is_not_hashed_so_nobody_else_can_resume_it() {
         let chunks = stream::iter([Ok(chunk(&version, 0, 100, bytes))]);
         inbox.receive(chunks, |_| None, uploader).await.unwrap()
     };
-    assert!(matches!(
+    assert_matches!(
         upload(&[0; 100], Uploader::LocalChild).await,
         Publication::Complete { .. }
-    ));
+    );
 
     upload(&[0; 50], Uploader::LocalChild).await;
-    assert!(matches!(
+    assert_matches!(
         upload(b"", Uploader::LocalChild).await,
         Publication::Held { held: 50, .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         upload(b"", Uploader::Other).await,
         Publication::Held { held: 0, .. }
-    ));
+    );
 }

@@ -1,8 +1,11 @@
 //! Tests the NCCL transport within one process, with a mock backend or the emulated NCCL.
 
-use std::sync::{
-    Condvar, Mutex,
-    atomic::{AtomicU32, Ordering},
+use std::{
+    assert_matches,
+    sync::{
+        Condvar, Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 use tina_gpu_emulator::with_gpu_where;
@@ -204,15 +207,12 @@ fn a_transfer_that_times_out_is_aborted_on_either_side() -> Result<(), String> {
 
             learner.deadline = Duration::from_millis(100);
             let sent = learner.send(&link, CONTENT.to_vec()).await;
-            assert!(matches!(sent, Err(NcclError::TimedOut(_))), "{sent:?}");
+            assert_matches!(sent, Err(NcclError::TimedOut(_)));
             wait_for_communicators(1).await;
 
             worker.deadline = learner.deadline;
             let received = receive(&worker, &link).await;
-            assert!(
-                matches!(received, Err(NcclError::TimedOut(_))),
-                "{received:?}"
-            );
+            assert_matches!(received, Err(NcclError::TimedOut(_)));
             wait_for_communicators(0).await;
         });
     })

@@ -1,6 +1,6 @@
 //! Tests a journal whose file is damaged.
 
-use std::{fs, path::PathBuf};
+use std::{assert_matches, fs, path::PathBuf};
 
 use tina_base::RoundId;
 use tina_results::Completion;
@@ -95,7 +95,7 @@ async fn a_torn_journal_is_refused_and_named_with_what_to_do() {
     for length in (2..whole.len()).step_by(1000) {
         put(&path, &whole[..length]);
         let error = state(&path).await.unwrap_err();
-        assert!(matches!(error, JournalError::Damaged(_)), "{error}");
+        assert_matches!(error, JournalError::Damaged(_));
         let text = error.to_string();
         let all = ["run.db", "Restore a backup", "--overwrite"];
         assert!(all.iter().all(|part| text.contains(part)), "{text}");

@@ -1,6 +1,6 @@
 //! Tests reading and upgrading the journals of earlier releases.
 
-use std::{fs, path::PathBuf};
+use std::{assert_matches, fs, path::PathBuf};
 
 use super::*;
 
@@ -76,6 +76,6 @@ fn a_damaged_journal_of_schema_3_is_refused_and_stays_as_it_is() {
     bytes[at.unwrap()] ^= 1;
     fs::write(&path, &bytes).unwrap();
     let error = Journal::open(&path, &config, &problems, "", |_| {}).unwrap_err();
-    assert!(matches!(error, JournalError::Damaged(_)), "{error}");
+    assert_matches!(error, JournalError::Damaged(_));
     assert!(fs::read(&path).unwrap() == bytes);
 }

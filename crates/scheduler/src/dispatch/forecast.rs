@@ -50,8 +50,8 @@ impl Lengths {
             let mut texts: Vec<&[u32]> = group.iter().map(|one| one.tokens()).collect();
             // In this order, no earlier completion shares more with one than its predecessor does.
             texts.sort_unstable();
-            for pair in texts.windows(2) {
-                let tokens = pair[0].iter().zip(pair[1]);
+            for &[text, next] in texts.array_windows() {
+                let tokens = text.iter().zip(next);
                 shared += tokens.take_while(|(one, other)| one == other).count();
                 pairs += 1;
             }

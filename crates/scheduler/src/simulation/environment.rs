@@ -1,7 +1,7 @@
 //! A simulated environment: each episode calls the model zero or more times, and then returns a
 //! reward.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{assert_matches, collections::BTreeMap, sync::Arc};
 
 use rand::RngExt;
 use tina_base::SampleId;
@@ -92,7 +92,7 @@ impl Simulation {
             "an answer to an earlier question"
         );
         let before = episode.asked.insert(call, Some(answer));
-        assert!(matches!(before, Some(None)), "{call:?} is answered twice");
+        assert_matches!(before, Some(None), "{call:?} is answered twice");
         if episode.asked.values().any(Option::is_none) {
             return;
         }

@@ -1,4 +1,4 @@
-use std::path::Path;
+use std::{assert_matches, path::Path};
 
 use tina_config::RunLimit;
 
@@ -279,7 +279,7 @@ fn a_short_run_without_any_score_fails() {
     };
 
     let decisions = last_decisions(20, NoSignal::NotJudged);
-    assert!(matches!(decisions[0].reason, EndReason::NoSignal(_)));
+    assert_matches!(decisions[0].reason, EndReason::NoSignal(_));
     assert_eq!(last_decisions(20, NoSignal::Unspecified), []);
     assert_eq!(last_decisions(0, NoSignal::NotJudged), []);
 }
@@ -291,6 +291,6 @@ fn a_fork_without_any_score_fails_although_its_parent_had_some() {
     run.steps[0].precedes_change = true;
 
     let decisions = run.step(NoSignal::NotJudged);
-    assert!(matches!(decisions[0].reason, EndReason::NoSignal(_)));
+    assert_matches!(decisions[0].reason, EndReason::NoSignal(_));
     assert_eq!(run.resume().as_ref(), decisions.first());
 }

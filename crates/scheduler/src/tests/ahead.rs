@@ -1,6 +1,6 @@
 //! Tests asynchronous training, duplicating the requests of stalled workers, and dynamic sampling.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use tina_base::RoundId;
 use tina_metrics::Metric;
@@ -330,9 +330,9 @@ fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
     fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
     assert!(fixture.batch_sent().is_some());
     let recorded = fixture.send(completion_event(0, completion(0, 0, version(0))));
-    assert!(matches!(recorded, [Command::Ack(..)]), "{recorded:?}");
+    assert_matches!(recorded, [Command::Ack(..)]);
     let unknown = fixture.send(completion_event(0, completion(1, 0, version(0))));
-    assert!(matches!(unknown, [Command::Cancel(..)]), "{unknown:?}");
+    assert_matches!(unknown, [Command::Cancel(..)]);
 }
 
 #[test]
@@ -346,14 +346,15 @@ fn a_group_with_equal_rewards_is_resampled_at_most_max_resamples_times() {
     assert_eq!(samples_for(&fixture.commands, 0), 2);
     // The completion is sent again after a reconnect, and is already in the journal.
     fixture.send(completion_event(0, completion(0, 0, version(0))));
-    assert!(
-        matches!(fixture.commands[..], [Command::Ack(..)]),
+    assert_matches!(
+        fixture.commands[..],
+        [Command::Ack(..)],
         "{:?}",
         fixture.commands
     );
     // The replaced group had two samples, so a third can't be in the journal.
     let unknown = fixture.send(completion_event(0, completion(0, 2, version(0))));
-    assert!(matches!(unknown, [Command::Cancel(..)]), "{unknown:?}");
+    assert_matches!(unknown, [Command::Cancel(..)]);
     fixture.step_is_sampled(1, 1, &[version(0)], [0.0, 0.0]);
     assert_eq!(samples_for(&fixture.commands, 0), 2);
     fixture.step_is_sampled(1, 2, &[version(0)], [1.0, 1.0]);
@@ -421,12 +422,9 @@ fn a_stop_does_not_wait_for_a_step_that_needs_an_evaluation_first() {
     let mut fixture = paused_before_an_evaluation();
     let commands = fixture.send(STOP);
     assert_eq!(first_cancelled(commands), Some(RoundId::train(3)));
-    assert!(
-        matches!(
-            commands,
-            [_, Command::Cancel(..), Command::Cancel(..), Command::End]
-        ),
-        "{commands:?}"
+    assert_matches!(
+        commands,
+        [_, Command::Cancel(..), Command::Cancel(..), Command::End]
     );
     assert_eq!(fixture.ending(), Some(STOPPED));
 }

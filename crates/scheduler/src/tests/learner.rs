@@ -1,6 +1,8 @@
 //! Tests how the scheduler handles a learner that is away, stuck, connected twice, or behind the
 //! journal.
 
+use std::assert_matches;
+
 use tina_proto::v1;
 
 use crate::{tests::*, types::*, *};
@@ -255,8 +257,9 @@ fn a_resumed_run_ends_without_a_learner_only_if_all_its_results_are_on_disk() {
         ..plan()
     };
     let fixture = resume_without_learner(complete());
-    assert!(
-        matches!(fixture.commands[..], [Command::End]),
+    assert_matches!(
+        fixture.commands[..],
+        [Command::End],
         "{:?}",
         fixture.commands
     );

@@ -1,5 +1,7 @@
 //! Tests the requests to scale a run and to drain a worker.
 
+use std::assert_matches;
+
 use tina_base::device::DeviceName::{self, Cpu, Cuda};
 
 use super::*;
@@ -101,19 +103,13 @@ fn the_last_worker_is_drained_only_in_a_paused_run() {
     let mut fixture = SchedulerFixture::with_workers(&[8, 8]);
     fixture.drain("nobody");
     let outcome = fixture.outcome();
-    assert!(matches!(
-        outcome,
-        Some(Err(ScalingError::UnknownWorker { .. }))
-    ));
+    assert_matches!(outcome, Some(Err(ScalingError::UnknownWorker { .. })));
 
     fixture.drain("w1");
     fixture.send(Event::Pause);
     fixture.drain("w0");
     let outcome = fixture.outcome();
-    assert!(matches!(
-        outcome,
-        Some(Err(ScalingError::LastWorker { .. }))
-    ));
+    assert_matches!(outcome, Some(Err(ScalingError::LastWorker { .. })));
 
     fixture.samples_are_done();
     fixture.step_is_learned(1);
@@ -146,10 +142,7 @@ fn a_drained_process_that_reconnects_is_dismissed_but_a_new_one_may_take_its_id(
     fixture.drain("w0");
     fixture.send(Event::Lost(0, "the connection broke".into()));
     let outcome = fixture.outcome();
-    assert!(matches!(
-        outcome,
-        Some(Err(ScalingError::Disconnected { .. }))
-    ));
+    assert_matches!(outcome, Some(Err(ScalingError::Disconnected { .. })));
 
     let hello = |stream, address| Event::WorkerHello {
         stream,
@@ -294,7 +287,7 @@ fn a_second_worker_with_an_id_is_refused_once_the_first_has_shown_that_it_lives(
             },
             max_slots: 8,
         });
-        assert!(matches!(commands.last(), Some(Command::Close(closed, _)) if *closed == stream));
+        assert_matches!(commands.last(), Some(Command::Close(closed, _)) if *closed == stream);
         matches!(commands[0], Command::Refuse(..))
     };
     assert!(!is_refused(&mut fixture, 1));

@@ -169,6 +169,8 @@ impl Scheduler {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tina_base::RoundId;
 
     use super::*;
@@ -242,7 +244,7 @@ mod tests {
             assert_eq!(samples_for(&commands, 0), 1);
             // The worker's completions may have been invalid, so it must drop them before it
             // retries.
-            assert!(matches!(commands[0], Command::Cancel(0, ..)));
+            assert_matches!(commands[0], Command::Cancel(0, ..));
         }
         fail(&mut fixture, 0, 0);
         let reason = fixture.failure().unwrap();

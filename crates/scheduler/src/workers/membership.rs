@@ -77,6 +77,8 @@ impl Scheduler {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{
         Event,
@@ -136,7 +138,7 @@ mod tests {
             announcements(commands),
             ["worker w1 was lost: the connection broke; 0 workers connected"]
         );
-        assert!(matches!(fixture.commands[0], Command::Warn(_)));
+        assert_matches!(fixture.commands[0], Command::Warn(_));
         assert_eq!(fixture.status("w1").state, "lost: the connection broke");
         assert_eq!(fixture.status("w1").state_code(), v1::WorkerState::Lost);
         assert_eq!(

@@ -230,6 +230,6 @@ async fn run(folder: &Path, interpreter: &str, arguments: &[String]) -> io::Resu
     let mut log = Vec::new();
     log_file.rewind()?;
     log_file.read_to_end(&mut log)?;
-    let log = String::from_utf8_lossy(&log).into_owned();
+    let log = String::from_utf8_lossy_owned(log);
     Ok(Output { line, log })
 }

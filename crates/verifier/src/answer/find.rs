@@ -49,11 +49,11 @@ pub(super) fn last_box(text: &str) -> Option<(String, usize)> {
         all.pop();
     }
     let end = all.last()?.inside.end + 1;
-    let joined = |pair: &&[ClosedBox]| {
-        let between = text.get(pair[0].inside.end + 1..pair[1].start);
+    let joined = |[one, next]: &&[ClosedBox; 2]| {
+        let between = text.get(one.inside.end + 1..next.start);
         between.is_some_and(|between| BOX_SEPARATOR.is_match(between))
     };
-    let others = all.windows(2).rev().take(8).take_while(joined).count();
+    let others = all.array_windows().rev().take(8).take_while(joined).count();
     let parts = all.iter().skip(all.len() - 1 - others);
     let mut parts: Vec<&str> = parts.map(|part| &text[part.inside.clone()]).collect();
     parts.dedup();

@@ -28,7 +28,9 @@ impl ParsedAnswer {
     /// word counts.
     pub(super) fn is_data(&self) -> bool {
         let lengths = lengths(&self.written);
-        let equal = lengths.windows(2).all(|pair| pair[0] == pair[1]);
+        let equal = lengths
+            .array_windows()
+            .all(|[before, after]| before == after);
         self.is_laid_out() && (equal || data(&self.written).is_some())
     }
 }

@@ -319,9 +319,11 @@ impl ParsedAnswer {
     /// letters, such as `ABC`, may be an ordering instead.
     pub(super) fn has_choices(&self) -> bool {
         let letters = self.text.as_bytes();
-        let rise = |pair: &[u8]| matches!(pair, [b'A'..=b'I', b'B'..=b'J']) && pair[0] < pair[1];
-        let gap = letters.windows(2).any(|pair| pair[0] + 1 < pair[1]);
-        letters.len() > 1 && letters.windows(2).all(rise) && (gap || letters.len() == 2)
+        let rise = |pair: &[u8; 2]| matches!(pair, [b'A'..=b'I', b'B'..=b'J']) && pair[0] < pair[1];
+        let gap = letters
+            .array_windows()
+            .any(|&[before, after]| before + 1 < after);
+        letters.len() > 1 && letters.array_windows().all(rise) && (gap || letters.len() == 2)
     }
 
     pub(super) fn is_plain_number(&self) -> bool {
@@ -351,10 +353,10 @@ fn parse_latex(text: &str, fuel: &mut Fuel) -> Result<Expr, ParseError> {
 /// Returns whether a plural noun is followed by a verb in the past tense, as in `trains collided`.
 /// A unit is not a subject, so `hours worked` doesn't count.
 fn has_subject_and_verb(words: &[&str]) -> bool {
-    words.windows(2).any(|pair| {
+    words.array_windows().any(|&[noun, verb]| {
         let is_plural =
-            pair[0].ends_with('s') || ["people", "children", "men", "women"].contains(&pair[0]);
-        is_plural && Unit::read(pair[0]).is_none() && text::is_past_tense(pair[1])
+            noun.ends_with('s') || ["people", "children", "men", "women"].contains(&noun);
+        is_plural && Unit::read(noun).is_none() && text::is_past_tense(verb)
     })
 }
 
@@ -392,7 +394,9 @@ fn are_variables(letters: &str) -> bool {
     sorted.sort_unstable();
     letters.len() == 1
         || letters.bytes().all(|b| b.is_ascii_lowercase())
-            && sorted.windows(2).all(|pair| pair[0] + 1 == pair[1])
+            && sorted
+                .array_windows()
+                .all(|&[before, after]| before + 1 == after)
 }
 
 /// Parses up to four lowercase letters as a product of variables, so `xy` becomes `x * y`.

@@ -71,12 +71,13 @@ impl Dialect {
     /// Detects the dialect from the start of the file.
     pub(super) fn detect(start: &[u8], separator: u8, repairs: Repairs) -> Self {
         let is_escaped =
-            |three: &[u8]| three.starts_with(b"\\\"") && three[2].is_ascii_alphanumeric();
+            |three: &[u8; 3]| three.starts_with(b"\\\"") && three[2].is_ascii_alphanumeric();
         // Classic Mac OS ends lines with a lone carriage return.
         let is_old = start.contains(&b'\r') && !start.contains(&b'\n');
         let opened = |quote: u8| {
-            let opens = |two: &&[u8]| [separator, b'\n'].contains(&two[0]) && two[1] == quote;
-            start.windows(2).filter(opens).count()
+            let opens =
+                |[before, mark]: &&[u8; 2]| [separator, b'\n'].contains(before) && *mark == quote;
+            start.array_windows().filter(opens).count()
         };
         // To detect single-quoted fields, count closing quotes as well as opening quotes, because
         // an unquoted cell may also start with an apostrophe.
@@ -99,7 +100,7 @@ impl Dialect {
         Self {
             separator,
             quote: if has_single { b'\'' } else { b'"' },
-            has_escapes: start.windows(3).any(is_escaped),
+            has_escapes: start.array_windows().any(is_escaped),
             line_end,
             quoting,
         }

@@ -1,5 +1,7 @@
 //! The templates have the shapes of well-known ones, with shorter markers.
 
+use std::assert_matches;
+
 use super::*;
 use crate::tests::{config, model};
 
@@ -79,11 +81,11 @@ fn a_prompt_without_a_place_for_the_hint_is_an_error() {
     let hint = ["teacher.system_prompt=H"];
     let prompts = teacher_prompts(TURNS, &hint).unwrap();
     let greeting = prompts.text(&example(&json!({})), "<assistant>Hi</><user>Q");
-    assert!(matches!(greeting, Err(TeacherPromptError::NoPlace { .. })));
+    assert_matches!(greeting, Err(TeacherPromptError::NoPlace { .. }));
 
     let dropping = "{% for m in messages if m.role != 'system' %}{{ m.content }}{% endfor %}";
     let refused = teacher_prompts(dropping, &hint);
-    assert!(matches!(refused, Err(TeacherPromptError::NoSystemRole)));
+    assert_matches!(refused, Err(TeacherPromptError::NoSystemRole));
 }
 
 #[test]

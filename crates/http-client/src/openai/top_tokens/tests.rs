@@ -24,9 +24,9 @@ fn vllm(request: &Request) -> Response {
     let mut choices = Vec::new();
     for (index, text) in token_lists(&request.json()["prompt"]).iter().enumerate() {
         let mut positions = vec![Value::Null];
-        for pair in text.windows(2) {
-            let mut position = json!({pair[1].to_string(): entry(-9999.0, 50)});
-            for ((id, logprob), rank) in top_three(pair[0]).into_iter().zip(1..) {
+        for &[before, token] in text.array_windows() {
+            let mut position = json!({token.to_string(): entry(-9999.0, 50)});
+            for ((id, logprob), rank) in top_three(before).into_iter().zip(1..) {
                 position[id.to_string()] = entry(logprob, rank);
             }
             positions.push(position);

@@ -1,5 +1,7 @@
 //! Tests of AMX matmuls. They run on the emulation, and also on the hardware if this machine has it.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{
     bf16::{round, widen},
@@ -166,5 +168,5 @@ fn the_self_test_notices_a_single_wrong_bit() {
 
     results[1000] = results[1000].next_up();
     let error = self_test::compare_with_model(&results).unwrap_err();
-    assert!(matches!(error, AmxUnavailable::SelfTest { wrong: 1, .. }));
+    assert_matches!(error, AmxUnavailable::SelfTest { wrong: 1, .. });
 }

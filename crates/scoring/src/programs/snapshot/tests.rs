@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 const PYTHON: &str = "reward = [{kind = 'python', path = 'r.py', function = 'score'}]";
@@ -90,10 +92,7 @@ fn an_edit_to_a_module_is_a_change_however_it_is_imported() {
         let changes = project.changes_by(file, "EDITED = True");
         let name = file.trim_start_matches("lib/");
         let is_named = |change: &String| change.ends_with(&format!("{name} (reward.0.path)"));
-        assert!(
-            matches!(&changes[..], [one] if is_named(one)),
-            "{code}: {changes:?}"
-        );
+        assert_matches!(&changes[..], [one] if is_named(one), "{code}: {changes:?}");
     }
 }
 

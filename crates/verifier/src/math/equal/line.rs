@@ -77,8 +77,8 @@ impl Comparer<'_> {
             return Ok(false);
         }
         let one = BigRational::one();
-        let between = |pair: &[BigRational]| pair.iter().sum::<BigRational>() / BigInt::from(2);
-        let mut all: Vec<BigRational> = places.windows(2).map(between).collect();
+        let between = |[low, high]: &[BigRational; 2]| (low + high) / BigInt::from(2);
+        let mut all: Vec<BigRational> = places.array_windows().map(between).collect();
         let lowest = places.first().map(|first| first - &one);
         all.push(lowest.unwrap_or_default());
         all.extend(places.last().map(|last| last + &one));
@@ -155,7 +155,7 @@ impl Comparer<'_> {
                 return self.places(condition, found);
             }
             Expr::Relation { sides, operators } => {
-                for (pair, operator) in sides.windows(2).zip(operators) {
+                for (pair, operator) in sides.array_windows().zip(operators) {
                     match pair {
                         [left, right] if !is_membership(*operator, right) => {
                             self.roots(left, right, found)?;
@@ -230,9 +230,9 @@ impl Comparer<'_> {
                 contains(&items[0])? && !try_any(&items[1..], contains)?
             }
             Expr::SetBuilder { condition, .. } => contains(condition)?,
-            Expr::Relation { sides, operators } => {
-                try_all(sides.windows(2).zip(operators), |(pair, operator)| {
-                    let (left, right) = (&pair[0], &pair[1]);
+            Expr::Relation { sides, operators } => try_all(
+                sides.array_windows().zip(operators),
+                |([left, right], operator)| {
                     if is_membership(*operator, right) {
                         let negated = matches!(operator, Relation::NotIn | Relation::NotEqual);
                         return Ok(self.holds(right, place, near)? != negated);
@@ -241,8 +241,8 @@ impl Comparer<'_> {
                         Err(CompareError::Undefined) => Ok(false),
                         difference => Ok(holds(*operator, order(difference?))),
                     }
-                })?
-            }
+                },
+            )?,
             // The only remaining case is ℝ, which contains every number.
             _ => true,
         })

@@ -102,7 +102,10 @@ impl Comparer<'_> {
             return Ok(true);
         }
         named.sort_by_key(|(name, _)| *name);
-        if named.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+        if named
+            .array_windows()
+            .any(|[before, after]| before.0 == after.0)
+        {
             return self.any_order(ours, theirs);
         }
         self.in_order(named.into_iter().map(|(_, value)| value), theirs)

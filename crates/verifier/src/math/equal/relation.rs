@@ -130,8 +130,8 @@ fn singles(expression: &Expr) -> Vec<Expr> {
     match expression {
         Expr::And(items) => items.iter().flat_map(singles).collect(),
         Expr::Relation { sides, operators } => {
-            let pairs = sides.windows(2).zip(operators);
-            let single = |(pair, operator): (&[Expr], &Relation)| {
+            let pairs = sides.array_windows().zip(operators);
+            let single = |(pair, operator): (&[Expr; 2], &Relation)| {
                 let turned = || pair.iter().rev().cloned().collect();
                 let (sides, operator) = match operator {
                     Relation::Greater => (turned(), Relation::Less),

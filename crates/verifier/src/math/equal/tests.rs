@@ -2,6 +2,8 @@
 
 mod properties;
 
+use std::assert_matches;
+
 use super::{
     super::{
         expr::Function,
@@ -290,10 +292,7 @@ fn what_is_too_large_costs_little() {
         let compared = compare(large, "0", 100_000);
         assert_eq!(compared, Err(CompareError::TooLarge), "{large}");
     }
-    assert!(matches!(
-        compare("(x+1)^7", "x", 5),
-        Err(CompareError::OutOfFuel(_))
-    ));
+    assert_matches!(compare("(x+1)^7", "x", 5), Err(CompareError::OutOfFuel(_)));
 }
 
 #[test]

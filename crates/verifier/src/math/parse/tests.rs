@@ -2,6 +2,8 @@
 
 mod bounds;
 
+use std::assert_matches;
+
 use super::*;
 
 /// Enables all repairs, which is math-verify's default.
@@ -228,10 +230,7 @@ fn the_papers_configuration_repairs_no_operators() {
     };
     for text in ["\\frac12", "1\\sqrt6", "\\approx 28.71"] {
         let read = parse(text, Syntax::Latex, repairs, &mut Fuel::new(10_000));
-        assert!(
-            matches!(read, Err(ParseError::Malformed { .. })),
-            "{text}: {read:?}"
-        );
+        assert_matches!(read, Err(ParseError::Malformed { .. }), "{text}: {read:?}");
     }
 }
 
@@ -257,8 +256,5 @@ fn errors_say_where() {
         (4, "the command \\zzz is not known")
     );
     assert_eq!(read(" . "), Err(ParseError::Empty));
-    assert!(matches!(
-        read("3 4"),
-        Err(ParseError::Malformed { at: 2, .. })
-    ));
+    assert_matches!(read("3 4"), Err(ParseError::Malformed { at: 2, .. }));
 }

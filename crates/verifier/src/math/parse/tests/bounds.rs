@@ -1,5 +1,7 @@
 //! Checks that the parser terminates quickly and without a panic on any input.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Checks that the parser doesn't overflow the stack. The test uses a small stack, because callers
@@ -33,10 +35,10 @@ fn extremes() {
     assert_eq!(read(&"9".repeat(6_000)), Err(ParseError::TooLarge));
     assert_eq!(read("1e99999999999999999999"), Err(ParseError::TooLarge));
     let mut little = Fuel::new(10);
-    assert!(matches!(
+    assert_matches!(
         parse(&"1+".repeat(100), Syntax::Latex, ALL, &mut little),
         Err(ParseError::OutOfFuel(_))
-    ));
+    );
 }
 
 const FRAGMENTS: &str = r"1 2 10 0.5 1,000 x y n f e i \pi E \infty + - * / ^ _ ! % = < \le \ne \in \approx ( ) [ ] { } \{
