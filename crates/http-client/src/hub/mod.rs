@@ -1,7 +1,7 @@
 //! Downloads files from the Hugging Face Hub into the standard cache, and uploads files
 //! ([`upload()`]).
 //!
-//! The `hf-hub` crate isn't used, because its dependencies lengthen the first build.
+//! The `hf-hub` crate isn't used, because it can damage the shared cache (docs/architecture.md).
 //!
 //! `HF_HOME`, `HF_TOKEN` and the other variables have the same meaning as for Hugging Face's own
 //! tools (`environment`), and both share the cache. A revision is first resolved to its commit, and

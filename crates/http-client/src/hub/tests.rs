@@ -160,6 +160,26 @@ fn a_head_request_stops_at_a_redirect_that_has_the_metadata() {
     assert!(!asked.contains(&"HEAD /signed".to_owned()), "{asked:?}");
 }
 
+#[test]
+fn neither_an_error_page_nor_a_corrupt_download_is_cached() {
+    // This is the SHA-256 of `abc`.
+    const ETAG: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+    for (status, body) in [(403, "Nay"), (200, "abX")] {
+        let hub = Hub::start(move |line, before| {
+            let headers = format!("X-Linked-ETag: \"{ETAG}\"\r\nX-Linked-Size: 3\r\n");
+            match line {
+                "GET /api/models/acme/tiny/revision/main" => commit(SHA1),
+                _ if line.starts_with("GET") && before == 0 => (status, headers, body.to_owned()),
+                _ => (200, headers, "abc".to_owned()),
+            }
+        });
+        let repository = hub.open().unwrap();
+        repository.require("model.safetensors").unwrap_err();
+        let path = repository.require("model.safetensors").unwrap();
+        assert_eq!(fs::read_to_string(path).unwrap(), "abc", "{status}");
+    }
+}
+
 /// Downloads must work from a Hub mirror that has no API, supports only GET, and sends ETags that
 /// look like hashes but aren't.
 #[test]
