@@ -131,7 +131,8 @@ def no_adapter_is_lost(attempt: Attempt) -> Iterator[str]:
 
     # A learner that is killed during an upload takes the newest adapter with it, and the run says so.
     is_undelivered = "kill-learner" in attempt.event.orders and "hasn't delivered the adapter" in attempt.output
-    if run.links.get("latest") != run.step and not is_undelivered:
+    delivered = (run.step - 1 or None) if is_undelivered else run.step
+    if run.links.get("latest") != delivered:
         yield f"the last step wasn't saved: {run.links} after step {run.step}"
     best = run.results.get(run.links.get("best", 0))
     for step, result in run.results.items():
