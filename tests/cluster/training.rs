@@ -111,7 +111,7 @@ fn a_cluster_trains_and_serves_status_requests_meanwhile() {
 fn a_step_waits_for_the_upload_of_its_adapter_only_if_something_needs_it() {
     let bench = Bench::new();
     let waiting_steps = |name: &str, share: &str| {
-        let sets = ["run.steps=6", "eval.every=4", share];
+        let sets = ["run.steps=6", "eval.every=4", "run.keep_every=3", share];
         let arguments = sets.map(|set| ["--set", set]).concat();
         bench.up(name, &arguments).finish().summary();
 
@@ -126,7 +126,7 @@ fn a_step_waits_for_the_upload_of_its_adapter_only_if_something_needs_it() {
         }
         waiting
     };
-    assert_eq!(waiting_steps("one", "rollout.share_model=true"), [4, 6]);
+    assert_eq!(waiting_steps("one", "rollout.share_model=true"), [3, 4, 6]);
     assert_eq!(waiting_steps("two", "rollout.share_model=false").len(), 6);
     assert!(bench.final_adapter("one") == bench.final_adapter("two"));
 }

@@ -45,7 +45,7 @@ fn a_learner_that_dies_during_an_upload_loses_no_adapter() {
         "--set=sampling.max_tokens=4",
         "--set=eval.examples=0",
         "--set=lora.rank=512",
-        "--set=run.keep_every=1",
+        "--set=run.keep_every=3",
     ];
     let bench = Bench::new();
     let mut up = bench.up("run", &[&sets[..], &ENDLESS].concat());
@@ -58,7 +58,10 @@ fn a_learner_that_dies_during_an_upload_loses_no_adapter() {
     ended.summary_of_stopped();
     assert!(!ended.stdout.contains("could not load"), "{}", ended.stdout);
 
-    for step in bench.steps("run") {
+    let steps = bench.steps("run");
+    let last = steps.len() as u64;
+    let is_kept = |step: u64| step.is_multiple_of(3) || step == last;
+    for step in steps.into_iter().filter(|step| is_kept(step.step)) {
         let name = format!("{:06}", step.step);
         let path = format!("runs/run/adapters/{name}/adapter_model.safetensors");
         let file = std::fs::read(bench.path(&path)).expect(&path);

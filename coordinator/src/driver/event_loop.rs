@@ -347,6 +347,13 @@ impl EventLoop {
     fn handle_pending(&mut self) {
         let mut commands = Vec::new();
         while let Some(event) = self.pending.pop_front() {
+            // After a crash, a learner that has gone on to the next step wouldn't deliver this adapter again.
+            if let Event::EarlyResult(_, version, _) = &event
+                && self.policies.is_kept(version.step)
+            {
+                continue;
+            }
+
             let now = self.reporter.now();
             self.scheduler.handle(now, event, &mut commands);
             // A process should have its threads before it gets the work.

@@ -132,6 +132,11 @@ impl Policies {
         Ok(true)
     }
 
+    pub(super) fn is_kept(&self, step: u64) -> bool {
+        let folder = self.folder.as_ref();
+        folder.is_some_and(|(_, schedule)| schedule.is_kept(step))
+    }
+
     /// Returns the current version if the learner hasn't delivered its adapter yet.
     pub(super) fn awaited(&self) -> Option<Version> {
         self.unsaved

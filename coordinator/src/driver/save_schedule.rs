@@ -51,10 +51,14 @@ impl SaveSchedule {
         self.waiting.insert(step, (version, file));
     }
 
+    /// Whether this step's adapter stays on disk when newer ones have come.
+    pub(super) fn is_kept(&self, step: u64) -> bool {
+        self.keep_last > MAX_WAITING || step.is_multiple_of(self.keep_every)
+    }
+
     fn is_needed_at_once(&self, step: u64) -> bool {
-        self.keep_last > MAX_WAITING
+        self.is_kept(step)
             || step >= self.last_step
-            || step.is_multiple_of(self.keep_every)
             || self
                 .checkpoint_every
                 .is_some_and(|every| step.is_multiple_of(every))

@@ -54,6 +54,10 @@ impl<C> Outbox<C> {
         }
     }
 
+    pub fn is_closed(&self) -> bool {
+        self.commands.is_closed()
+    }
+
     pub fn close(self, reason: &str) {
         let _ = self.commands.try_send(Err(Status::aborted(reason)));
         self.open.cancel();

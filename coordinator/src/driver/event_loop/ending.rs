@@ -13,10 +13,14 @@ use tokio::{
 };
 
 use super::{EventLoop, TaskResult, first_failure};
-use crate::{CoordinatorError, Interruption, RunEvent, RunSummary, services::Order};
+use crate::{
+    CoordinatorError, Interruption, RunEvent, RunSummary,
+    services::{Order, Outbox},
+};
 
 /// How long an ending run waits for the adapter of its last step, if that is still being uploaded.
-const UPLOAD_WAIT: Duration = Duration::from_secs(30);
+/// Most of a preempted machine's 30 seconds must remain for saving the run.
+const UPLOAD_WAIT: Duration = Duration::from_secs(10);
 const UPLOAD_WAIT_IF_INTERRUPTED: Duration = Duration::from_secs(2);
 const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -163,9 +167,7 @@ impl EventLoop {
     /// A step may be recorded before its adapter has arrived. Without this wait, `adapters/latest` would
     /// be one step behind.
     async fn receive_last_adapter(&mut self) {
-        let patience = if self.roles.learners.is_empty() {
-            Duration::ZERO
-        } else if self.is_interrupted {
+        let patience = if self.is_interrupted {
             UPLOAD_WAIT_IF_INTERRUPTED
         } else {
             UPLOAD_WAIT
@@ -177,7 +179,8 @@ impl EventLoop {
             let Some(version) = self.policies.awaited() else {
                 return;
             };
-            if Instant::now() >= deadline {
+            let has_left = self.roles.learners.values().all(Outbox::is_closed);
+            if has_left || Instant::now() >= deadline {
                 return self.reporter.warn(format!(
                     "the learner hasn't delivered the adapter of step {}, so adapters/latest is older; \
                      --resume rebuilds it",

@@ -33,7 +33,6 @@ impl Scorer {
         };
         scorer.load_functions().await?;
         let policies = scorer.retry_policies();
-        controls.mark_outdated();
 
         for (at, rule) in scorer.rules.iter().enumerate() {
             let Some(program) = rule.program() else {
@@ -58,6 +57,7 @@ impl Scorer {
                     end_of_log: program.pool.end_of_log(),
                 });
             }
+            controls.mark_one_outdated(at);
             controls.offer_for(at, policies[at], &rescored);
         }
         Ok(scorer)

@@ -106,6 +106,12 @@ impl Controls {
             control.score = f64::NEG_INFINITY;
         }
     }
+
+    pub(super) fn mark_one_outdated(&mut self, reward: usize) {
+        if let Some(control) = self.0.get_mut(&reward) {
+            control.score = f64::NEG_INFINITY;
+        }
+    }
 }
 
 impl Scorer {
