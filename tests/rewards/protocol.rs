@@ -52,7 +52,7 @@ fn a_request_has_the_documented_fields() {
     let (request, _) = exchange("'reward': 1");
     let expected = json!({
         "completion": "It is 2.", "reference": "2", "prompt": "answer <'reward': 1>", "tokens": 4,
-        "truncated": true, "evaluation": false,
+        "truncated": true, "evaluation": true,
     });
     for (name, value) in expected.as_object().unwrap() {
         assert_eq!(&request[name], value, "{name}");
