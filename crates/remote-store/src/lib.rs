@@ -9,6 +9,7 @@
 //!
 //! [`Store`] publishes adapters and restores snapshots. [`SnapshotWriter`] saves snapshots.
 
+mod http;
 mod manifest;
 mod saver;
 
@@ -28,7 +29,7 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{
-    ClientOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, UpdateVersion,
+    ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, UpdateVersion,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     azure::MicrosoftAzureBuilder,
     gcp::GoogleCloudStorageBuilder,
@@ -41,6 +42,7 @@ use tina_base::{
 };
 use tokio::time::timeout;
 
+use self::http::Http;
 pub use self::{
     manifest::{Manifest, ManifestError},
     saver::{PreviousSnapshot, SnapshotWriter},
@@ -102,14 +104,6 @@ fn is_unsupported(error: &object_store::Error) -> bool {
             .any(|words| text.contains(words))
 }
 
-fn client_options() -> ClientOptions {
-    ClientOptions::new()
-        // Only an endpoint that the user has named can have this scheme.
-        .with_allow_http(true)
-        // The default of 30 s is too short for a large adapter. Requests have a deadline by size.
-        .with_timeout_disabled()
-}
-
 /// The HTTP client's own message doesn't say why a request couldn't be sent.
 fn with_root_cause(error: &object_store::Error) -> String {
     let message = error.to_string();
@@ -155,19 +149,19 @@ impl Store {
                 .with_retry(retry)
                 // Some servers can't delete several objects at once.
                 .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true")
-                .with_client_options(client_options())
+                .with_http_connector(Http)
                 .build()
                 .map(|store| Arc::new(store) as _),
             "gs" => GoogleCloudStorageBuilder::from_env()
                 .with_url(url)
                 .with_retry(retry)
-                .with_client_options(client_options())
+                .with_http_connector(Http)
                 .build()
                 .map(|store| Arc::new(store) as _),
             "az" => MicrosoftAzureBuilder::from_env()
                 .with_url(url)
                 .with_retry(retry)
-                .with_client_options(client_options())
+                .with_http_connector(Http)
                 .build()
                 .map(|store| Arc::new(store) as _),
             // The folder must exist. Otherwise an unmounted network share would silently become a

@@ -362,7 +362,7 @@ async fn a_shared_folder_is_a_store_too() {
 
 async fn first_s3_error(endpoint: &str) -> String {
     let objects = AmazonS3Builder::new()
-        .with_client_options(client_options())
+        .with_http_connector(Http)
         .with_retry(RetryConfig {
             max_retries: 0,
             ..RetryConfig::default()
@@ -383,6 +383,16 @@ async fn a_wrong_region_is_named() {
     let server = MockServer::start(|_| Response::new(301));
     let error = first_s3_error(&server.url()).await;
     assert!(error.contains("incorrectly configured region"), "{error}");
+}
+
+#[tokio::test]
+async fn a_redirect_takes_no_request_to_another_host() {
+    let other = MockServer::start(|_| Response::new(403));
+    let location = other.url();
+    let server = MockServer::start(move |_| Response::new(307).header("Location", &location));
+    let error = first_s3_error(&server.url()).await;
+    assert!(other.requests().is_empty(), "{error}");
+    assert!(error.contains("307"), "{error}");
 }
 
 #[tokio::test]
