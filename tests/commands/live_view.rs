@@ -1,6 +1,11 @@
 //! Tests `tina status --watch` in a pseudo-terminal.
 
-use std::{fs, io::Read as _, os::unix::process::ExitStatusExt as _, process::Command};
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    os::unix::process::ExitStatusExt as _,
+    process::Command,
+};
 
 use tina_net::client::{ClientOptions, connect, status_client};
 use tina_proto::v1::{Phase, RunStatus, WatchStatusRequest};
@@ -157,11 +162,15 @@ fn a_terminal_that_closes_without_a_signal_ends_the_view() {
         .spawn()
         .unwrap();
 
-    let mut written = Vec::new();
-    while !written.ends_with(b"quit") {
-        let mut byte = [0];
-        controller.read_exact(&mut byte).unwrap();
-        written.extend(byte);
+    // Ctrl-L draws the footer again, which shows that the view has begun to read keys.
+    for keys in ["", "\x0c"] {
+        controller.write_all(keys.as_bytes()).unwrap();
+        let mut written = Vec::new();
+        while !written.ends_with(b"quit") {
+            let mut byte = [0];
+            controller.read_exact(&mut byte).unwrap();
+            written.extend(byte);
+        }
     }
     drop(controller);
     up.wait("the view's end", |_| view.try_wait().unwrap().is_some());
