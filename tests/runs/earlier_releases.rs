@@ -506,6 +506,17 @@ fn a_run_that_named_the_copied_test_script_goes_on_with_the_reward_that_stood_fo
 }
 
 #[test]
+fn a_handwritten_config_does_not_run_the_copied_test_script_without_a_sandbox() {
+    let stored = Stored::of("former-names");
+    let path = stored.0.path().join("mine.toml");
+    let text = "run.name = 'r'\nmodel.source = 'hf:a/b'\ndata.source = 'hf:a/c'\n\
+                reward = [{kind = 'external', command = ['python3', 'unit_tests.py']}]";
+    fs::write(&path, text).unwrap();
+    let config = tina_config::RunConfig::locate(tina_run::open::config_path(&path), &[]).unwrap();
+    assert_eq!(config.reward[0].kind.as_str(), "code");
+}
+
+#[test]
 fn an_edited_test_script_stays_a_program() {
     let stored = Stored::of("former-names");
     fs::write(stored.0.path().join("unit_tests.py"), "print('mine')").unwrap();

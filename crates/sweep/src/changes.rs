@@ -122,6 +122,7 @@ fn may_change(change: &SettingChange, stored: &RunConfig, fresh: &RunConfig) -> 
         "eval.patience" => fresh.eval.patience == 0 || (1..fresh.eval.patience).contains(&patience),
         // The table has only the last evaluation, but the others decide on early stopping.
         "eval.every" | "eval.before" => patience == 0,
+        "sft.all_turns" if stored.sft.steps == 0 => true,
         "algorithm.importance" | "algorithm.max_staleness" => false,
         key if key.starts_with("eval.") || SCHEDULE_KEYS.contains(&key) => false,
         _ => change.rule().is_resumable(),
@@ -232,6 +233,13 @@ mod tests {
                      rollout.slots=3 learner.micro_batch_tokens=64 run.max_hours=2 reward.0.timeout_s=9 \
                      run.steps=200 learner.schedule_steps=100";
         assert_eq!(changed("", moved), "");
+    }
+
+    #[test]
+    fn the_turns_of_sft_matter_only_with_sft() {
+        assert_eq!(changed("sft.all_turns=false", ""), "");
+        let with_sft = changed("sft.steps=1 sft.all_turns=false", "sft.steps=1");
+        assert_eq!(with_sft, "sft.all_turns");
     }
 
     #[test]

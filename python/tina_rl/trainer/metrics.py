@@ -10,7 +10,8 @@ from typing import Any
 
 def learner_metrics(learner: Mapping[str, Any]) -> dict[str, float | None]:
     names = {"loss": "loss", "grad_norm": "grad_norm", "learning_rate": "lr", "entropy": "entropy"}
-    return {name: learner[own_name] for name, own_name in names.items()}
+    # TRL logs 0 for a step without a gradient, and callbacks rely on numbers.
+    return {name: learner[own_name] or 0.0 for name, own_name in names.items()}
 
 
 def total_reward(rewards: Sequence[float | None], weights: Sequence[float]) -> float | None:

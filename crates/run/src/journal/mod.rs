@@ -68,7 +68,7 @@ pub use crate::upgrade::{batch::UnrecordedBatch, names::cache_key};
 const COMMIT_LIMIT: usize = 4096;
 
 /// The schema version stored in every journal.
-pub const SCHEMA_VERSION: u32 = 7;
+pub const SCHEMA_VERSION: u32 = 8;
 
 /// Creates the tables that a journal lacks.
 pub(crate) const SCHEMA: &str = include_str!("schema.sql");

@@ -32,14 +32,18 @@ const STORED_SECTIONS: &str =
 /// which differs from a handwritten config in being complete.
 pub(crate) fn file(path: &Path, text: &str) -> Option<String> {
     let config: Table = text.parse().ok()?;
+    let folder = path.with_file_name(".");
     let is_complete = value_at(&config, RANK_TRANSPORT).is_some()
         && STORED_SECTIONS
             .split(' ')
             .all(|name| config.contains_key(name));
     if !is_complete && owning_run(path).is_none() {
-        return None;
+        // That script would run the model's code without a sandbox, whoever has written the config.
+        let mut safe = config.clone();
+        test_script::replace_rewards(&mut safe, &folder);
+        return (safe != config).then(|| safe.to_string());
     }
-    Some(table(config, &path.with_file_name("."))?.to_string())
+    Some(table(config, &folder)?.to_string())
 }
 
 /// Upgrades a config or a fingerprint of the run in `run_dir`. Returns `None` if it is up to date.

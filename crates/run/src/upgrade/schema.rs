@@ -19,7 +19,7 @@ struct Migration {
 }
 
 /// The migrations are ordered from oldest to newest.
-const MIGRATIONS: [Migration; 3] = [
+const MIGRATIONS: [Migration; 4] = [
     Migration {
         from: 3,
         temp_tables: "CREATE TEMP TABLE apart (
@@ -39,6 +39,12 @@ const MIGRATIONS: [Migration; 3] = [
         from: 6,
         temp_tables: "CREATE TEMP TABLE updates (step INTEGER, record BLOB, sum INTEGER)",
         upgrade: "DROP TABLE temp.updates",
+    },
+    // The tables are the same, but a reader of schema 7 would take unmeasured metrics for 0.
+    Migration {
+        from: 7,
+        temp_tables: "",
+        upgrade: "",
     },
 ];
 
