@@ -512,7 +512,8 @@ fn a_handwritten_config_does_not_run_the_copied_test_script_without_a_sandbox() 
     let text = "run.name = 'r'\nmodel.source = 'hf:a/b'\ndata.source = 'hf:a/c'\n\
                 reward = [{kind = 'external', command = ['python3', 'unit_tests.py']}]";
     fs::write(&path, text).unwrap();
-    let config = tina_config::RunConfig::locate(tina_run::open::config_path(&path), &[]).unwrap();
+    let path = tina_run::open::config_path(&path);
+    let config = tina_config::RunConfig::load(path, &[], tina_run::open::check_config).unwrap();
     assert_eq!(config.reward[0].kind.as_str(), "code");
 }
 
