@@ -509,7 +509,7 @@ fn a_run_that_named_the_copied_test_script_goes_on_with_the_reward_that_stood_fo
 fn a_handwritten_config_does_not_run_the_copied_test_script_without_a_sandbox() {
     let stored = Stored::of("former-names");
     let path = stored.0.path().join("mine.toml");
-    let text = "run.name = 'r'\nmodel.source = 'hf:a/b'\ndata.source = 'hf:a/c'\n\
+    let text = "run.name = 'r'\nmodel.source = 'hf:a/b'\ndata.source = 'hf:a/c:d.jsonl'\n\
                 reward = [{kind = 'external', command = ['python3', 'unit_tests.py']}]";
     fs::write(&path, text).unwrap();
     let path = tina_run::open::config_path(&path);

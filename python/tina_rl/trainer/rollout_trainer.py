@@ -133,7 +133,7 @@ class RolloutTrainer(Trainer):
         )
         values = {**metrics.learner_metrics(learner), **described}
         if self.beta != 0:
-            values["kl"] = learner["kl"]
+            values["kl"] = learner["kl"] or 0.0
         # Completions with zero advantage aren't trained on, and none of their tokens is clipped.
         tokens = sum(one["tokens"] for one in completions) * self.num_iterations
         clipped = (learner["clip_fraction"] or 0.0) * learner["tokens_trained"]
