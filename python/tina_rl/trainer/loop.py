@@ -143,7 +143,7 @@ class TrainingLoop:
         self._record_position(self._trainer.state)
         self._trainer.record_step(event)
         learner = event["learner"]
-        self._losses.append(learner["loss"])
+        self._losses.append(learner["loss"] or 0.0)
         self._has_learned |= bool(learner["grad_norm"] and learner["lr"])
         self._steps_without_signal = 0 if learner["grad_norm"] else self._steps_without_signal + 1
         if self._steps_without_signal == _STEPS_WITHOUT_SIGNAL:
