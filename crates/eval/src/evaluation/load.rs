@@ -36,9 +36,7 @@ pub(super) fn load(
     options.config = subject.config.clone();
     let stored_run = subject.run.as_ref();
     let mut text = subject.text.clone();
-    let lora = LoraConfig::from(&options.config.lora);
-    let adapters = adapters::load(&subject.adapters, &lora, &text.config)?;
-    let (names, policies): (Vec<String>, Vec<FixedPolicy>) = adapters.into_iter().unzip();
+    let (names, policies) = load_adapters(&subject)?;
 
     let mut rendered = SuitePrompts::render(&options, stored_run, &suites, &mut text, note)?;
     options.own_rewards = rendered.choose_scorers(&options)?;
@@ -46,10 +44,7 @@ pub(super) fn load(
     let prompts = &rendered.prompts;
     let mut caveats = caveats::of_templates(&subject, &suites)?;
     caveats.extend(rendered.caveats);
-    let mut programs = ProgramIdentity::default();
-    if options.own_rewards {
-        programs = stored::scoring_programs(&options.config);
-    }
+    let programs = programs_in_use(options);
     caveats.extend(caveats::of_programs(stored_run, &programs)?);
     for warning in &caveats {
         note(format!("warning: {warning}"));
@@ -101,6 +96,21 @@ pub(super) fn load(
         examples: rendered.examples,
         model_digest: subject.model_digest,
     })
+}
+
+/// Returns the names of the adapters, and the adapters in the same order.
+fn load_adapters(subject: &Subject) -> Result<(Vec<String>, Vec<FixedPolicy>), EvalError> {
+    let lora = LoraConfig::from(&subject.config.lora);
+    let adapters = adapters::load(&subject.adapters, &lora, &subject.text.config)?;
+    Ok(adapters.into_iter().unzip())
+}
+
+fn programs_in_use(options: &EvaluationOptions) -> ProgramIdentity {
+    if options.own_rewards {
+        stored::scoring_programs(&options.config)
+    } else {
+        ProgramIdentity::default()
+    }
 }
 
 fn find_suites(options: &EvaluationOptions) -> Result<Vec<Suite>, EvalError> {

@@ -236,6 +236,14 @@ fn encode_sequences(spans: &[Span<'_>], states: &[u64]) -> Vec<i32> {
     words
 }
 
+/// Returns the index of the first sequence that decodes. The last `drafting` ones do so despite having several
+/// rows, so that draft tokens get the same bits as without drafts.
+fn first_decoding(spans: &[Span<'_>], drafting: usize) -> usize {
+    let others = &spans[..spans.len() - drafting];
+    let last_prefill = others.iter().rposition(|span| span.len != 1);
+    last_prefill.map_or(0, |index| index + 1)
+}
+
 /// The number of tokens in the longest sequence.
 fn longest(spans: &[Span<'_>]) -> usize {
     let lengths = spans.iter().map(|span| span.first + span.len);
@@ -270,20 +278,16 @@ impl Workspace {
         let (gpu, config) = (&*model.gpu, &model.config);
         let PassRows { tokens, wanted, .. } = pass_rows;
         let (rows, count) = (padded(tokens.len()), padded(wanted.len()));
-        // Draft tokens use the kernels of decoding, so that they get the same bits as without drafts.
-        let without_drafts = spans[..spans.len() - pass_rows.drafting].iter().rev();
-        let single = pass_rows.drafting + without_drafts.take_while(|span| span.len == 1).count();
-        let (several, single) = spans.split_at(spans.len() - single);
+        let (several, single) = spans.split_at(first_decoding(spans, pass_rows.drafting));
         let table = table_pages(spans);
-        let mut positions = row_positions(spans);
-        positions.resize(2 * rows, -1);
         let decoding = single.first().map_or(0, |first| rows - first.start);
         let splits = split_count(single);
         let sequences = several
             .iter()
             .map(|span| [span.start, span.len, span.first]);
         let tiles = prefill_tiles(sequences, config.shape_of_heads());
-        let mut inputs = positions;
+        let mut inputs = row_positions(spans);
+        inputs.resize(2 * rows, -1);
         let mut add = |values: Vec<i32>| {
             let start = inputs.len();
             inputs.extend(values);
@@ -315,10 +319,7 @@ impl Workspace {
             splits,
             max_pages: table,
             wanted: count,
-            page_copies: 0,
-            query_tiles: 0,
             sequences: sequence_count,
-            prompt_states: (0, 0),
             at: Addresses {
                 positions: inputs_at,
                 tiles,
@@ -330,6 +331,7 @@ impl Workspace {
                 rope: self.rope_tables(model, longest(spans))?,
                 ..at
             },
+            ..Step::default()
         };
         self.last = Some(Arc::new(step));
         Ok(step)
