@@ -36,14 +36,7 @@ pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> 
         return Err("--sequences must be a multiple of --group".into());
     }
     let mut engine = engine(model, sampling)?;
-    // The untimed first run uses the full batch size, so that memory is allocated and the threads
-    // are awake.
-    let warm_up = Sampling {
-        prompt: sampling.prompt.min(8),
-        new: sampling.new.min(4),
-        ..*sampling
-    };
-    sample(model, &mut engine, &warm_up, 1 << 32)?;
+    sample(model, &mut engine, &warm_up(model, sampling), 1 << 32)?;
     let began = Instant::now();
     let (prefill, decode) = sample(model, &mut engine, sampling, 1)?;
     let seconds = began.elapsed().as_secs_f64();
@@ -56,7 +49,21 @@ pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> 
         "decode_multiply_adds": decode * work.decode(),
         "peak_mib": peak_mib("self"),
         "numerics": model.decoder.numerics(),
+        "warning": model.decoder.device_warning(),
     }))
+}
+
+/// Returns the untimed first run. On a CPU it only allocates memory and wakes the threads. A GPU also
+/// captures a CUDA graph for each range of lengths, so it samples the whole batch.
+fn warm_up(model: &BenchModel, sampling: &Sampling) -> Sampling {
+    if model.decoder.device().name().is_gpu() {
+        return *sampling;
+    }
+    Sampling {
+        prompt: sampling.prompt.min(8),
+        new: sampling.new.min(4),
+        ..*sampling
+    }
 }
 
 /// Creates an engine with a freshly initialized LoRA adapter, which is left unmerged as in a

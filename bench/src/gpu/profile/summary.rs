@@ -54,10 +54,14 @@ pub(super) fn summarize(trace: &str, steps: &Steps) -> Result<Vec<(&'static str,
 
     let mut by_kernel: BTreeMap<Kernel<'_>, Total> = BTreeMap::new();
     let mut by_grid: BTreeMap<Kernel<'_>, Total> = BTreeMap::new();
+    let mut busy_until = window.start;
     for record in &records {
+        // A kernel that starts early mostly waits, so it counts only from the end of those before it.
+        let start = record.time.start.max(busy_until);
+        busy_until = busy_until.max(record.time.end);
         let total = Total {
             launches: 1,
-            nanoseconds: record.time.end - record.time.start,
+            nanoseconds: busy_until - start,
         };
         by_grid.entry(record.kernel).or_default().add(total);
     }
@@ -206,7 +210,7 @@ mod tests {
         });
         assert_eq!(by_kernel[1], decoding);
         let shares = by_kernel.iter().map(|row| row["% of the step"].clone());
-        assert_eq!(Vec::from_iter(shares), [40.0, 20.0, 5.0]);
+        assert_eq!(Vec::from_iter(shares), [40.0, 20.0, 0.0]);
 
         let by_grid = table(trace, "Time by kernel and grid");
         let names = Vec::from_iter(by_grid.iter().map(|row| row["kernel"].clone()));
@@ -218,12 +222,16 @@ mod tests {
 
     #[test]
     fn the_smallest_kernels_share_a_row() {
-        let line = |number| format!("10000000\t11000000\tdirect\t1x1x1\tkernel{number}\n");
+        let line = |number: usize| {
+            let start = 10_000_000 + 100_000 * number;
+            let end = start + 100_000;
+            format!("{start}\t{end}\tdirect\t1x1x1\tkernel{number}\n")
+        };
         let trace: String = (0..MAX_ROWS + 4).map(line).collect();
         let rows = table(&trace, "Time by kernel");
         assert_eq!(rows.len(), MAX_ROWS + 1);
         assert_eq!(rows[MAX_ROWS]["kernel"], "all others");
-        assert_eq!(rows[MAX_ROWS]["ms a step"], 2.0);
+        assert_eq!(rows[MAX_ROWS]["ms a step"], 0.2);
     }
 
     #[test]
