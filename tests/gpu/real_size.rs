@@ -104,7 +104,7 @@ pub(super) fn largest_in_self_test(bench: &Bench, dtype: &str, kernel: &str) -> 
         format!("{kernel}\t")
     };
     let launches = log.lines().filter(|line| line.starts_with(&name));
-    let sizes = launches.map(|line| line.rsplit('\t').next().unwrap().parse().unwrap());
+    let sizes = launches.map(|line| line.split('\t').nth(4).unwrap().parse().unwrap());
     sizes.max().unwrap()
 }
 

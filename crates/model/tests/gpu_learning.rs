@@ -457,3 +457,11 @@ fn learned_as_sampled(config: &ModelConfig) {
         }
     }
 }
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn no_upload_outlives_its_values() -> Result<(), String> {
+    tina_gpu_emulator::with_gpu_where(&[("TINA_GPU_EMULATOR_STAGING", "0")], || {
+        compare(&config("llama", 64, 3), Some(Dropout { p: 0.1, seed: 5 }));
+    })
+}

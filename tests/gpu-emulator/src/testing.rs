@@ -241,6 +241,8 @@ fn logged() -> io::Result<Vec<(String, Counts)>> {
             read: number()?,
             written: number()?,
             operations: number()?,
+            // The size of the launch comes before this column.
+            loaded: number().and_then(|_| number())?,
         };
         Some((name, counts))
     });

@@ -356,12 +356,12 @@ impl Roofline<'_> {
         let inputs = 2.0 * BF16 * elements + batch.rows * self.kv_bytes();
 
         let preprocess = self.traffic(2.0 * BF16 * elements);
-        let dq = self.launch(inputs + F32 * elements, (recomputed + 1.0) * matmul_flops);
+        let dq = self.launch(inputs + BF16 * elements, (recomputed + 1.0) * matmul_flops);
         let dkv = self.launch(
-            inputs + 2.0 * F32 * elements,
+            inputs + 2.0 * BF16 * elements,
             (recomputed + 2.0) * matmul_flops,
         );
-        let rope = self.traffic(3.0 * F32 * elements + BF16 * batch.rows * qkv.outputs);
+        let rope = self.traffic(3.0 * BF16 * elements + BF16 * batch.rows * qkv.outputs);
         preprocess + dq + dkv + rope
     }
 

@@ -72,6 +72,7 @@ pub(crate) struct CudaModel {
     pub(crate) dtype: Dtype,
     /// See [`Gpu::uses_sliced_matmul`]. A model keeps what it was loaded with, so that its bits never change.
     is_sliced: bool,
+    is_packed: bool,
     /// The mutable state that passes share. The mutex lets only one pass run at a time.
     state: Mutex<GpuState>,
 }
@@ -128,6 +129,7 @@ impl CudaModel {
             rotary: RotaryEmbedding::new(config),
             dtype,
             is_sliced: gpu.uses_sliced_matmul(),
+            is_packed: gpu.uses_packed_attention(),
             state: Mutex::new(GpuState {
                 weights: Weights {
                     embedding: CudaLinear::new(gpu, &[embedding])?,

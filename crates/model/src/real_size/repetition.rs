@@ -2,7 +2,8 @@
 //! a data race, would otherwise count as noise, and widen the tolerance that should catch it.
 //!
 //! Tina's own backends give equal bits for equal inputs: their atomics only add integers, and cuBLASLt
-//! gets one stream and no split-K. PyTorch doesn't promise that, so its passes aren't repeated.
+//! gets one stream, and adds the parts of a split-K in a fixed order. PyTorch doesn't promise that, so its
+//! passes aren't repeated.
 
 use candle_core::Tensor;
 use tina_model_files::{Result, tensors::with_slices};

@@ -79,7 +79,7 @@ impl Driver {
         self.memory.begin(stream, 1, &"upload".into());
         let bytes = host_bytes(from, len);
         self.memory.write(to, len)?.copy_from_slice(bytes);
-        if self.host.is_pinned(from) {
+        if self.host.is_pinned(from) || setting("TINA_GPU_EMULATOR_STAGING") == Some(0) {
             let stamp = self.memory.now.stamp;
             let bytes = bytes.to_vec();
             self.host.pending.push(Pending {
@@ -151,7 +151,7 @@ impl Driver {
                 host_bytes_mut(at, bytes.len()).copy_from_slice(&bytes);
             } else if host_bytes(at, bytes.len()) != bytes {
                 let what = format!(
-                    "pinned memory at {at:#x} was changed while a copy to the GPU could still read it"
+                    "host memory at {at:#x} was changed while a copy to the GPU could still read it"
                 );
                 return Err(Fault::new(FaultKind::HostMemory, what).into());
             }

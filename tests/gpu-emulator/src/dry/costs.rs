@@ -241,7 +241,7 @@ fn packed_attention(args: &Arguments<'_>, memory: &mut Memory) -> Result<Cost> {
 }
 
 /// Each part of a head recomputes the scores and their gradient. Each of the `outputs`, dQ or dK and
-/// dV, takes one more matmul and is written in f32.
+/// dV, takes one more matmul and is written in bf16.
 fn attention_backward(args: &Arguments<'_>, memory: &mut Memory, outputs: f64) -> Result<Cost> {
     let [heads, tiles, parts] = args.grid;
     let kv_heads = args.int_field(0, 48);
@@ -249,17 +249,17 @@ fn attention_backward(args: &Arguments<'_>, memory: &mut Memory, outputs: f64) -
 
     let head_dim = args.variant;
     Ok(Cost {
-        bytes: 4.0 * head_dim * rows * ((1.0 + outputs) * heads + kv_heads),
+        bytes: 2.0 * head_dim * rows * ((2.0 + outputs) * heads + 2.0 * kv_heads),
         flops: 2.0 * (2.0 * parts + outputs) * head_dim * heads * pairs,
     })
 }
 
-/// Reads dQ, dK and dV of each query head in f32, and writes the gradient of QKV in bf16.
+/// Reads dQ, dK and dV of each query head, and writes the gradient of QKV.
 fn rope_backward(args: &Arguments<'_>) -> Cost {
     let heads = args.int(5);
     let kv_heads = args.int(6);
     let rows = args.int_field(2, 52);
-    let mut bytes = 12.0 * heads + 2.0 * (heads + 2.0 * kv_heads);
+    let mut bytes = 6.0 * heads + 2.0 * (heads + 2.0 * kv_heads);
     let has_qk_norm = args.pointer_field(2, 8) != 0;
     if has_qk_norm {
         bytes += 4.0 * (heads + kv_heads);

@@ -83,8 +83,10 @@ impl Memory {
             self.check_read(granules.clone(), span.size)?;
         }
 
+        let loaded = (span.count * span.size) as u64;
+        self.counts.loaded += loaded;
         let allocation = &mut self.allocations[self.recent];
-        allocation.loaded += (span.count * span.size) as u64;
+        allocation.loaded += loaded;
         let mut first_reads = 0;
         for read in &mut allocation.read[granules] {
             first_reads += u32::from(*read < now.first);

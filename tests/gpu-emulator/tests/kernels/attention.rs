@@ -319,7 +319,7 @@ impl<'a> Engine<'a> {
         let stores_keys = i32::from(!self.has_drafts);
         let parameters = rows_of_heads.with(cache).with(&parts).and(stores_keys);
         let grid = [rows, kv_heads, splits];
-        let shared = 2 * (SPLIT * width.min(128) + 16 * width) + 512;
+        let shared = 2 * (4 * 3 * 16 * 64 + 16 * width) + 512;
         gpu.launch_with_shared(
             &format!("decode_attention_{width}"),
             grid,

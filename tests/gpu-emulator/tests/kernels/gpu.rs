@@ -164,6 +164,8 @@ pub(crate) struct LinearInput {
     arrived: u64,
     pub(crate) a: Vec<f32>,
     pub(crate) dropout: Parameters,
+    /// The number of thread blocks for each tile of rows.
+    pub(crate) blocks: usize,
     shape: [usize; 3],
 }
 
@@ -175,6 +177,7 @@ impl LinearInput {
             arrived: gpu.put(&vec![0i32; rows.div_ceil(TILE)]),
             a: numbers(7, lora_columns * inner, 0.1),
             dropout: crate::dropout::no_modules(),
+            blocks: inner.div_ceil(SLICE),
             shape: [rows, inner, lora_columns],
         }
     }
@@ -207,12 +210,7 @@ impl LinearInput {
             .and(inner as i32)
             .and(lora_columns as i32)
             .with(&self.dropout);
-        gpu.launch(
-            name,
-            [inner.div_ceil(SLICE), rows.div_ceil(TILE), 1],
-            256,
-            parameters,
-        );
+        gpu.launch(name, [self.blocks, rows.div_ceil(TILE), 1], 256, parameters);
     }
 
     /// Copies the linear layer's input back to the host. Each row holds x followed by its LoRA

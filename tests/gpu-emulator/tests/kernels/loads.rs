@@ -101,7 +101,7 @@ fn counted(tokens: usize) -> u64 {
     for (name, tiles, outs) in [("dkv", of_keys, 2), ("dq", of_queries, 1)] {
         let mut parameters = pass.clone().and(gpu.put(&tiles));
         for _ in 0..outs {
-            parameters = parameters.and(gpu.room::<f32>(tokens * HEADS * WIDTH));
+            parameters = parameters.and(gpu.room::<bf16>(tokens * HEADS * WIDTH));
         }
         let (name, grid) = (
             format!("attention_backward_{name}_128"),

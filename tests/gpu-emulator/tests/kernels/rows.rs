@@ -2,7 +2,7 @@
 //! Qwen2.5-1.5B.
 
 use half::bf16;
-use tina_gpu_emulator::with_gpu;
+use tina_gpu_emulator::{bytes_loaded, with_gpu};
 
 use crate::gpu::{Gpu, LinearInput, Parameters, halves, numbers};
 
@@ -72,6 +72,25 @@ fn a_norm_also_writes_the_lora_hidden_state_on_any_gpu() -> Result<(), String> {
             assert_eq!(all[(rows - 1) * (inner + lora_columns)..], last);
         }
         norm(&numbers(3, 5 * 576, 30.0), Some(&[4, 0]), 576, 0);
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_block_with_whole_rows_reads_them_twice_and_gives_the_same_bits() -> Result<(), String> {
+    with_gpu(|| {
+        let (rows, inner) = (18, 1536);
+        let h = numbers(3, rows * inner, 30.0);
+        let mut gpu = Gpu::new();
+        let at = gpu.put(&h);
+        let mut out = LinearInput::new(&mut gpu, rows, inner, 96);
+        out.blocks = 1;
+        let weight = gpu.put(&numbers(2, inner, 2.0));
+        let parameters = Parameters::default().and(at).and(0u64).and(weight);
+        out.write(&mut gpu, "rms_norm", parameters.and(1e-5f32));
+
+        assert_eq!(bytes_loaded(at).unwrap(), 2 * size_of_val(&h[..]) as u64);
+        assert_eq!(out.get(&mut gpu), norm(&h, None, inner, 96));
     })
 }
 

@@ -3,7 +3,7 @@
 use std::f64::consts::LN_2;
 
 use half::bf16;
-use tina_gpu_emulator::with_gpu;
+use tina_gpu_emulator::{bytes_loaded, with_gpu};
 
 use crate::gpu::{Gpu, Parameters, close, halves, numbers};
 
@@ -202,7 +202,7 @@ fn rotate(width: usize, norms: bool) {
         .flat_map(|(sin, cos)| [cos as f32, sin as f32])
         .collect();
     let mut gpu = Gpu::new();
-    let [q, k, v] = [0, 1, 2].map(|i| gpu.put(&parts[i]));
+    let [q, k, v] = [0, 1, 2].map(|i| gpu.put(&halves(&parts[i])));
     let norm_at = if norms { gpu.put(&weight) } else { 0 };
     let d = gpu.room::<bf16>(rows * all * width);
     let rope_table = gpu.put(&rope_table);
@@ -387,7 +387,7 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
         let (prompt, len) = prefix.unwrap_or((0, 0));
         [prompt, start, len, first + count - start]
     });
-    let outs = [(); 3].map(|()| gpu.room::<f32>(rows * heads * width));
+    let outs = [(); 3].map(|()| gpu.room::<bf16>(rows * heads * width));
     let launch = |gpu: &mut Gpu, name: &str, tiles: &[i32], outs: &[u64]| {
         let parameters = pass.clone().and(gpu.put(tiles));
         let parameters = outs.iter().fold(parameters, |all, out| all.and(*out));
@@ -398,7 +398,7 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
     launch(&mut gpu, "dq", &of_queries, &outs[..1]);
     launch(&mut gpu, "dkv", &of_keys, &outs[1..]);
     for (out, expected) in outs.into_iter().zip([dq, dk, dv]) {
-        let found = wide(&gpu.get::<f32>(out, rows * heads * width));
+        let found = from_bf16(&gpu.get::<bf16>(out, rows * heads * width));
         close(&found, &expected, 0.01);
     }
 }
@@ -475,5 +475,34 @@ fn the_log_prob_kernel_also_writes_the_gradient_on_any_gpu() -> Result<(), Strin
     with_gpu(|| {
         score(5003, 0.7, 0, &[3, 4999]);
         score(1000, 1.0, 20, &[3, 700]);
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn the_log_prob_kernel_reads_the_logits_once_more_only_for_the_gradient() -> Result<(), String> {
+    with_gpu(|| {
+        let (mut gpu, vocabulary) = (Gpu::new(), 40_000);
+        let d_logits = gpu.room::<bf16>(vocabulary);
+        for (gradients, reads) in [(0, 1), (d_logits, 2)] {
+            let logits = gpu.put(&numbers(5, vocabulary, 6.0));
+            let distribution = Parameters::default()
+                .and(logits)
+                .and(0.7f32)
+                .and(1f32)
+                .and(0f32)
+                .and(0i32);
+            let parameters = distribution
+                .and(gpu.put(&[3i32]))
+                .and(gpu.room::<f32>(2))
+                .and(gradients)
+                .and(vocabulary as i32)
+                .and(vocabulary as i32);
+            gpu.launch("token_logprobs", [1, 1, 1], 1024, parameters);
+            assert_eq!(
+                bytes_loaded(logits).unwrap() / (4 * vocabulary as u64),
+                reads
+            );
+        }
     })
 }

@@ -47,10 +47,13 @@ impl<T: DeviceRepr> Buffer<T> {
         Ok(buffer)
     }
 
-    /// Copies `values` from the host to the buffer, from index `first` on.
+    /// Copies `values` from the host to the buffer, from index `first` on. The call waits until all
+    /// queued GPU work is done, because the driver may read `values` only when the copy runs.
+    /// [`Pinned`](super::Pinned) uploads without waiting.
     pub(crate) fn write(&mut self, first: usize, values: &[T]) -> Result<()> {
         let stream = self.0.stream().clone();
-        Ok(stream.memcpy_htod(values, &mut self.0.slice_mut(first..))?)
+        stream.memcpy_htod(values, &mut self.0.slice_mut(first..))?;
+        Ok(stream.synchronize()?)
     }
 
     /// Copies values to the host, starting at index `first`. The call waits until all queued GPU

@@ -39,6 +39,7 @@ pub(super) struct Dispatch {
     /// A kernel named `NAME__VARIANT` replaces `NAME`. Only the workbench sets this.
     variant: Option<String>,
     uses_sliced_matmul: AtomicBool,
+    wants_packed_attention: bool,
     uses_graphs: AtomicBool,
     /// The kernels that have run since [`Gpu::trace`] began, or `None` outside of it.
     trace: Mutex<Option<Vec<String>>>,
@@ -71,6 +72,7 @@ impl Dispatch {
             allows_hopper: AtomicBool::new(switches.hopper),
             variant: None,
             uses_sliced_matmul: AtomicBool::new(switches.sliced),
+            wants_packed_attention: switches.packed,
             uses_graphs: AtomicBool::new(switches.graphs),
             trace: Mutex::default(),
             timer: Mutex::default(),
@@ -128,6 +130,7 @@ impl Gpu {
             allows_hopper: AtomicBool::new(variant != PORTABLE && own.target() == Target::Hopper),
             variant: is_known.then(|| variant.to_owned()),
             uses_sliced_matmul: AtomicBool::new(self.uses_sliced_matmul()),
+            wants_packed_attention: own.wants_packed_attention,
             uses_graphs: AtomicBool::new(self.uses_graphs()),
             trace: Mutex::default(),
             timer: Mutex::default(),
@@ -140,10 +143,15 @@ impl Gpu {
         }))
     }
 
-    /// Whether models that are loaded from now on sample with `sliced_matmul` instead of cuBLASLt. Training
-    /// then can't have the bits of sampling anyway, and uses `packed_attention`.
+    /// Whether models that are loaded from now on sample with `sliced_matmul` instead of cuBLASLt.
     pub(crate) fn uses_sliced_matmul(&self) -> bool {
         self.dispatch.uses_sliced_matmul.load(Ordering::Relaxed)
+    }
+
+    /// Whether those models train with `packed_attention`, which rounds differently from sampling's
+    /// attention. With `sliced_matmul`, training can't have the bits of sampling anyway.
+    pub(crate) fn uses_packed_attention(&self) -> bool {
+        self.dispatch.wants_packed_attention || self.uses_sliced_matmul()
     }
 
     pub(crate) fn use_sliced_matmul(&self) {
@@ -161,7 +169,19 @@ impl Gpu {
         if self.uses_sliced_matmul() {
             names.push("sliced");
         }
+        if self.uses_packed_attention() {
+            names.push("packed");
+        }
         names
+    }
+
+    /// `bench/gpu` labels its results with this field.
+    pub(crate) fn log_kernels(&self) {
+        let mut words = self.optional_kernels();
+        if !self.uses_graphs() {
+            words.push("no-graphs");
+        }
+        tracing::info!(optional_kernels = words.join(","), "loading a model");
     }
 
     pub fn uses_graphs(&self) -> bool {

@@ -10,6 +10,7 @@ const VARIABLE: &str = "TINA_GPU";
 pub(crate) struct GpuSwitches {
     pub(crate) hopper: bool,
     pub(crate) sliced: bool,
+    pub(crate) packed: bool,
     pub(crate) machine_code: bool,
     pub(crate) graphs: bool,
     pub(crate) self_test: bool,
@@ -28,6 +29,7 @@ impl GpuSwitches {
         let mut switches = Self {
             hopper: false,
             sliced: false,
+            packed: false,
             machine_code: true,
             graphs: true,
             self_test: true,
@@ -37,12 +39,13 @@ impl GpuSwitches {
                 "" => {}
                 "hopper" => switches.hopper = true,
                 "sliced" => switches.sliced = true,
+                "packed" => switches.packed = true,
                 "ptx" => switches.machine_code = false,
                 "no-graphs" => switches.graphs = false,
                 "no-self-test" => switches.self_test = false,
                 _ => {
                     return Err(ModelError::Other(format!(
-                        "{VARIABLE}: `{word}` is unknown; list any of hopper, sliced, ptx, no-graphs and no-self-test, separated by commas"
+                        "{VARIABLE}: `{word}` is unknown; list any of hopper, sliced, packed, ptx, no-graphs and no-self-test, separated by commas"
                     )));
                 }
             }
@@ -62,6 +65,8 @@ mod tests {
         assert!(!switches.hopper && !switches.sliced);
         let switches = GpuSwitches::parse("hopper,sliced").unwrap();
         assert!(switches.hopper && switches.sliced);
+        let switches = GpuSwitches::parse("packed").unwrap();
+        assert!(switches.packed && !switches.hopper && !switches.sliced);
         let error = GpuSwitches::parse("nographs").unwrap_err().to_string();
         assert!(error.contains("`nographs` is unknown"), "{error}");
     }

@@ -64,29 +64,21 @@ __device__ inline float2 merge_tiles(const float2 (&tiles)[TILES_PER_SPLIT], flo
 // so that `accumulate_pv` can load their values with one instruction.
 __device__ inline int key_of_column(int n, int half) { return 4 * (n / 2) + 2 * half + n % 2; }
 
-// Returns where a vector of eight elements goes in a tile of keys. Swizzling the odd keys avoids bank conflicts.
-template <int HEAD_DIM>
+// Returns where a vector of eight elements goes among keys of WIDTH elements. Swizzling the odd keys avoids bank
+// conflicts.
+template <int WIDTH>
 __device__ inline int swizzled_key_vector(int vector) {
-    return vector ^ vector / (HEAD_CHUNK<HEAD_DIM> / 8) % 2 * 4;
+    return vector ^ vector / (WIDTH / 8) % 2 * 4;
 }
 
-// Accumulates Q K^T for 64 keys in shared memory and one chunk of the head. Queries are loaded again for every tile of
-// keys, because they don't fit in registers next to the output.
-template <int HEAD_DIM>
-__device__ inline void qk_tile(float (&scores)[PAGES_PER_TILE][2][4], const bf16* queries, const u32 (&q_offsets)[2],
-                               int chunk, const bf16* keys) {
+// Accumulates Q K^T for one page of keys in shared memory, and the 32 dimensions from 32 * `step` on.
+template <int WIDTH>
+__device__ inline void qk_page(float (&scores)[2][4], const uint4 (&queries)[2], const bf16* keys, int step) {
     const int quad = threadIdx.x % 32 / 4, quad_lane = threadIdx.x % 4;
 #pragma unroll
-    for (int i = 0; i < HEAD_CHUNK<HEAD_DIM> / 32; i++) {
-        const int column = chunk * HEAD_CHUNK<HEAD_DIM> + 32 * i;
-        const uint4 upper = *(const uint4*)(queries + q_offsets[0] + column),
-                    lower = *(const uint4*)(queries + q_offsets[1] + column);
-#pragma unroll
-        for (int j = 0; j < 2 * PAGES_PER_TILE; j++) {
-            const bf16* const key =
-                keys + (j / 2 * PAGE_SIZE + key_of_column(quad, j % 2)) * HEAD_CHUNK<HEAD_DIM> + 8 * quad_lane;
-            mma(scores[j / 2][j % 2], upper, lower, *(const uint4*)(key + 32 * (i ^ quad % 2)));
-        }
+    for (int half = 0; half < 2; half++) {
+        const bf16* const key = keys + key_of_column(quad, half) * WIDTH + 8 * quad_lane;
+        mma(scores[half], queries[0], queries[1], *(const uint4*)(key + 32 * (step ^ quad % 2)));
     }
 }
 

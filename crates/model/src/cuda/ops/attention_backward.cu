@@ -100,22 +100,23 @@ __device__ inline void matmul_nn(float (&out)[HEAD_CHUNK<HEAD_DIM> / 8][4], cons
 }
 
 template <int HEAD_DIM>
-__device__ inline void store_gradient(float* dst, const float (&out)[HEAD_CHUNK<HEAD_DIM> / 8][4],
+__device__ inline void store_gradient(bf16* dst, const float (&out)[HEAD_CHUNK<HEAD_DIM> / 8][4],
                                       const AttentionBackwardArgs& args, const PackedTile& tile, const int (&rows)[2],
                                       int first) {
 #pragma unroll
     for (int r = 0; r < 2; r++) {
         if (rows[r] >= tile.first + tile.count) continue;
-        float* row = dst + ((size_t)rows[r] * args.heads + blockIdx.x) * HEAD_DIM + first + threadIdx.x % 4 * 2;
+        bf16* row = dst + ((size_t)rows[r] * args.heads + blockIdx.x) * HEAD_DIM + first + threadIdx.x % 4 * 2;
 #pragma unroll
-        for (int j = 0; j < HEAD_CHUNK<HEAD_DIM> / 8; j++) *(float2*)(row + 8 * j) = {out[j][2 * r], out[j][2 * r + 1]};
+        for (int j = 0; j < HEAD_CHUNK<HEAD_DIM> / 8; j++) *(u32*)(row + 8 * j) = pack_bf16(out[j][2 * r], out[j][2 * r + 1]);
     }
 }
 
-// With DKV, `dk_or_dq` gets dK, and otherwise dQ. dK and dV are written per query head, and `rope_backward` sums them.
+// With DKV, `dk_or_dq` gets dK, and otherwise dQ. dK and dV are written per query head, and `rope_backward` sums them
+// in f32.
 template <int HEAD_DIM, bool DKV>
-__device__ inline void attention_backward_mma(const AttentionBackwardArgs& args, const PackedTile* tiles, float* dk_or_dq,
-                                          float* dv) {
+__device__ inline void attention_backward_mma(const AttentionBackwardArgs& args, const PackedTile* tiles, bf16* dk_or_dq,
+                                          bf16* dv) {
     constexpr int STEP = STAGE_ROWS<HEAD_DIM>;
     __shared__ __align__(16) BackwardStage<HEAD_DIM> stages[2];
     const int first_dim = HEAD_DIM > HEAD_CHUNK<HEAD_DIM> ? blockIdx.z * HEAD_CHUNK<HEAD_DIM> : 0;
@@ -215,8 +216,8 @@ __device__ inline void attention_backward_mma(const AttentionBackwardArgs& args,
 #endif
 
 template <int HEAD_DIM, bool DKV>
-__device__ inline void attention_backward(const AttentionBackwardArgs& args, const PackedTile* tiles, float* dk_or_dq,
-                                          float* dv) {
+__device__ inline void attention_backward(const AttentionBackwardArgs& args, const PackedTile* tiles, bf16* dk_or_dq,
+                                          bf16* dv) {
 #if HOPPER
     // Wider heads leave wgmma too few registers.
     if constexpr (HEAD_DIM <= 128)
@@ -227,26 +228,26 @@ __device__ inline void attention_backward(const AttentionBackwardArgs& args, con
 }
 
 KERNEL(256, 1)
-attention_backward_dkv_64(AttentionBackwardArgs args, const PackedTile* tiles, float* dk, float* dv) {
+attention_backward_dkv_64(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dk, bf16* dv) {
     attention_backward<64, true>(args, tiles, dk, dv);
 }
 KERNEL(256, 1)
-attention_backward_dkv_128(AttentionBackwardArgs args, const PackedTile* tiles, float* dk, float* dv) {
+attention_backward_dkv_128(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dk, bf16* dv) {
     attention_backward<128, true>(args, tiles, dk, dv);
 }
 KERNEL(256, 2)
-attention_backward_dq_64(AttentionBackwardArgs args, const PackedTile* tiles, float* dq) {
+attention_backward_dq_64(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dq) {
     attention_backward<64, false>(args, tiles, dq, nullptr);
 }
 KERNEL(256, 1)
-attention_backward_dq_128(AttentionBackwardArgs args, const PackedTile* tiles, float* dq) {
+attention_backward_dq_128(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dq) {
     attention_backward<128, false>(args, tiles, dq, nullptr);
 }
 KERNEL(256, 1)
-attention_backward_dkv_256(AttentionBackwardArgs args, const PackedTile* tiles, float* dk, float* dv) {
+attention_backward_dkv_256(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dk, bf16* dv) {
     attention_backward<256, true>(args, tiles, dk, dv);
 }
 KERNEL(256, 1)
-attention_backward_dq_256(AttentionBackwardArgs args, const PackedTile* tiles, float* dq) {
+attention_backward_dq_256(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dq) {
     attention_backward<256, false>(args, tiles, dq, nullptr);
 }

@@ -42,9 +42,9 @@ impl AttentionBackwardArgs {
     fn launch(&self, gpu: &Gpu, shape: AttentionShape, tiles: usize, outputs: usize) -> Launch {
         let heads = self.heads as usize;
         let work = Work {
-            bytes: 4
+            bytes: 2
                 * shape.rows
-                * ((1 + outputs) * heads + self.kv_heads as usize)
+                * ((2 + outputs) * heads + 2 * self.kv_heads as usize)
                 * shape.head_dim,
             flops: 2 * (2 + outputs) * shape.attended * heads * shape.head_dim,
         };

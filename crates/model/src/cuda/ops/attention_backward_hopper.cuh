@@ -50,7 +50,7 @@ __device__ inline void copy_operands(bf16 (&dst)[2][ROWS * HEAD_DIM], const Atte
 
 template <int HEAD_DIM, bool DKV>
 __device__ inline void attention_backward_wgmma(const AttentionBackwardArgs& args, const PackedTile tile,
-                                                float* dk_or_dq, float* dv) {
+                                                bf16* dk_or_dq, bf16* dv) {
     extern __shared__ __align__(1024) bf16 shared[];
     BackwardMemory<HEAD_DIM>& memory = *(BackwardMemory<HEAD_DIM>*)shared;
     const int streamed_rows = tile.len[0] + tile.len[1], last = tile.first + tile.count - 1;

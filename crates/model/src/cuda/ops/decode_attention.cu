@@ -7,35 +7,41 @@
 // first and `stores_keys` is 0. A block then fills the MMA's idle rows with further tokens of its sequence, which share
 // one read of the KV cache.
 //
-// A warp copies its keys and then its values to its own part of the shared memory. On Hopper both are requested before
-// the previous kernel has ended.
+// A warp streams its keys and then its values through a ring of stages in shared memory. A stage has 64 dimensions of
+// one page. On Hopper, the first stages are requested before the previous kernel has ended.
 //
 // Grid: (rows, kv_heads, splits), 128 threads.
 #include "attention.cuh"
 #include "hopper.cuh"
 #include "rope.cuh"
 
-// A warp's memory holds one chunk of the head: of its keys, then of its values, and then of its output.
-template <int HEAD_DIM>
+constexpr int STAGE_DIMS = 64;
+// Three blocks fit on an SM, which has 228 KB of shared memory on Hopper, and only 100 KB on GeForce cards.
+constexpr int STAGES = HOPPER ? 8 : 3;
+
+// When the ring is no longer needed, it holds the warp's output, 64 dimensions at a time.
 union WarpMemory {
-    bf16 tile[TILE_KEYS * HEAD_CHUNK<HEAD_DIM>];
-    float out[16][HEAD_CHUNK<HEAD_DIM> + 8];  // The padding avoids bank conflicts.
+    bf16 stages[STAGES][PAGE_SIZE * STAGE_DIMS];
+    float out[16][STAGE_DIMS + 8];  // The padding avoids bank conflicts.
 };
 
 template <int HEAD_DIM>
 struct DecodeMemory {
-    WarpMemory<HEAD_DIM> warps[TILES_PER_SPLIT];
+    WarpMemory warps[TILES_PER_SPLIT];
     bf16 queries[16][HEAD_DIM];
     float2 softmax[TILES_PER_SPLIT][16];
 };
 
-// The pages of a warp's tile of keys. Those past the end repeat the last one, whose scores are masked.
+// A warp's tile of keys and values, as a stream of pieces that each fill a stage. The keys come first, and the page
+// changes fastest. Pages past the end repeat the last one, whose scores are masked.
 template <int HEAD_DIM>
-struct TilePages {
-    static constexpr int VECTORS_PER_KEY = HEAD_CHUNK<HEAD_DIM> / 8;
+struct TileStream {
+    static constexpr int KEY_PIECES = PAGES_PER_TILE * HEAD_DIM / STAGE_DIMS;
     const bf16* keys[PAGES_PER_TILE];
+    WarpMemory& memory;
 
-    __device__ TilePages(const KvCache& cache, const int* page_table, int start, int last_position) {
+    __device__ TileStream(WarpMemory& memory, const KvCache& cache, const int* page_table, int start, int last_position)
+        : memory(memory) {
 #pragma unroll
         for (int i = 0; i < PAGES_PER_TILE; i++) {
             const int page = page_table[min(start / PAGE_SIZE + i, last_position / PAGE_SIZE)];
@@ -49,26 +55,40 @@ struct TilePages {
             if (threadIdx.x % 32 == 0) prefetch_to_l2(keys[i] + first, 2 * elements);
     }
 
-    // Starts copying the chunk of the keys or of the values that begins at dimension `first`.
-    template <bool KEYS>
-    __device__ void copy(bf16* tile, int first) const {
+    // A piece past the end is an empty group of copies, so that `wait_for` can always count the same.
+    __device__ void request(int piece) const {
+        constexpr int VECTORS_PER_KEY = STAGE_DIMS / 8;
+        const bool is_keys = piece < KEY_PIECES;
+        const int first = piece % KEY_PIECES / PAGES_PER_TILE * STAGE_DIMS;
 #pragma unroll
-        for (int i = 0; i < PAGES_PER_TILE; i++)
+        for (int i = 0; i < PAGE_SIZE * VECTORS_PER_KEY; i += 32) {
+            if (piece >= 2 * KEY_PIECES) break;
+            const int vector = i + threadIdx.x % 32;
+            const int src = is_keys ? vector / VECTORS_PER_KEY * HEAD_DIM + first + vector % VECTORS_PER_KEY * 8
+                                    : PAGE_SIZE * (HEAD_DIM + first) + 8 * vector;
+            const int dst = is_keys ? swizzled_key_vector<STAGE_DIMS>(vector) : vector;
+            cp_async_streaming(memory.stages[piece % STAGES] + 8 * dst, keys[piece % PAGES_PER_TILE] + src);
+        }
+        cp_async_commit();
+    }
+
+    __device__ void start() const {
 #pragma unroll
-            for (int j = 0; j < PAGE_SIZE * VECTORS_PER_KEY; j += 32) {
-                const int vector = j + threadIdx.x % 32, key = vector / VECTORS_PER_KEY;
-                const int src = KEYS ? key * HEAD_DIM + first + vector % VECTORS_PER_KEY * 8
-                                     : PAGE_SIZE * (HEAD_DIM + first) + 8 * vector;
-                const int dst = KEYS ? swizzled_key_vector<HEAD_DIM>(vector) : vector;
-                cp_async_streaming(tile + i * PAGE_SIZE * HEAD_CHUNK<HEAD_DIM> + 8 * dst, keys[i] + src);
-            }
+        for (int piece = 0; piece < STAGES; piece++) request(piece);
+    }
+
+    // Pieces must be taken in order, and each must be released before the next.
+    __device__ const bf16* wait_for(int piece) const {
+        cp_async_wait<STAGES - 1>();
+        __syncwarp();
+        return memory.stages[piece % STAGES];
+    }
+
+    __device__ void release(int piece) const {
+        __syncwarp();
+        request(piece + STAGES);
     }
 };
-
-__device__ inline void wait_for_tile() {
-    cp_async_wait_all();
-    __syncwarp();
-}
 
 // Returns how many tokens this block handles from its own row on, or 0 if an earlier block handles that row.
 __device__ inline int tokens_of_block(const KvCache& cache, int sequence, int max_tokens) {
@@ -82,11 +102,11 @@ __device__ inline int tokens_of_block(const KvCache& cache, int sequence, int ma
     return tokens;
 }
 
-// Merges the tiles of a split, and writes the chunk of the head that starts at dimension `first`.
+// Merges the tiles of a split, and writes the 64 dimensions from `first` on.
 template <int HEAD_DIM>
 __device__ inline void store_split(const DecodeMemory<HEAD_DIM>& tiles, int heads, int group, int tokens, int split,
                                    int first, const SplitPartials& partials) {
-    constexpr int VECTORS = HEAD_CHUNK<HEAD_DIM> / 4;
+    constexpr int VECTORS = STAGE_DIMS / 4;
     for (int i = threadIdx.x; i < tokens * group * VECTORS; i += 32 * TILES_PER_SPLIT) {
         const int query = i / VECTORS, column = i % VECTORS * 4;
         float2 tile_softmax[TILES_PER_SPLIT];
@@ -117,63 +137,69 @@ struct DecodeTile {
     __device__ bool has_keys() const { return start <= last_position(); }
 };
 
-// Computes the softmax of the warp's tile. The copy of the first chunk of its keys has been started.
+// Computes the softmax of the warp's tile.
 template <int HEAD_DIM>
-__device__ inline void score_tile(u32 (&probs)[PAGES_PER_TILE][4], float2 (&softmax)[2], DecodeMemory<HEAD_DIM>& memory,
-                                  const TilePages<HEAD_DIM>& pages, const DecodeTile& tile, int window) {
-    bf16* const keys = memory.warps[threadIdx.x / 32].tile;
-    u32 q_offsets[2];
+__device__ inline void score_tile(u32 (&probs)[PAGES_PER_TILE][4], float2 (&softmax)[2], const bf16* queries,
+                                  const TileStream<HEAD_DIM>& stream, const DecodeTile& tile, int window) {
+    const bf16* query_rows[2];
     int position[2];
 #pragma unroll
     for (int r = 0; r < 2; r++) {
-        const int query = threadIdx.x % 32 / 4 + 8 * r, queries = tile.tokens * tile.group;
-        position[r] = query < queries ? tile.row.x + query / tile.group : -1;
-        q_offsets[r] = min(query, queries - 1) * HEAD_DIM + threadIdx.x % 4 * 8;
+        const int query = threadIdx.x % 32 / 4 + 8 * r, count = tile.tokens * tile.group;
+        position[r] = query < count ? tile.row.x + query / tile.group : -1;
+        query_rows[r] = queries + min(query, count - 1) * HEAD_DIM + threadIdx.x % 4 * 8;
     }
 
     float scores[PAGES_PER_TILE][2][4] = {};
 #pragma unroll
-    for (int first = 0; first < HEAD_DIM; first += HEAD_CHUNK<HEAD_DIM>) {
-        if (first > 0) pages.template copy<true>(keys, first);
-        wait_for_tile();
-        qk_tile<HEAD_DIM>(scores, memory.queries[0], q_offsets, first / HEAD_CHUNK<HEAD_DIM>, keys);
-        __syncwarp();
+    for (int chunk = 0; chunk < HEAD_DIM / STAGE_DIMS; chunk++) {
+        uint4 fragments[STAGE_DIMS / 32][2];
+#pragma unroll
+        for (int i = 0; i < STAGE_DIMS / 16; i++)
+            fragments[i / 2][i % 2] = *(const uint4*)(query_rows[i % 2] + chunk * STAGE_DIMS + i / 2 * 32);
+#pragma unroll
+        for (int page = 0; page < PAGES_PER_TILE; page++) {
+            const int piece = chunk * PAGES_PER_TILE + page;
+            const bf16* const keys = stream.wait_for(piece);
+#pragma unroll
+            for (int step = 0; step < STAGE_DIMS / 32; step++) qk_page<STAGE_DIMS>(scores[page], fragments[step], keys, step);
+            stream.release(piece);
+        }
     }
-    pages.template copy<false>(keys, 0);
     masked_softmax_tile(probs, softmax, scores, position, tile.start, window);
 }
 
+// The stream has been started if the tile has keys.
 template <int HEAD_DIM>
-__device__ inline void attend_to_split(DecodeMemory<HEAD_DIM>& memory, const TilePages<HEAD_DIM>& pages,
+__device__ inline void attend_to_split(DecodeMemory<HEAD_DIM>& memory, const TileStream<HEAD_DIM>& stream,
                                        const DecodeTile& tile, const KvCache& cache, const SplitPartials& partials) {
     const int warp = threadIdx.x / 32, quad = threadIdx.x % 32 / 4, quad_lane = threadIdx.x % 4;
-    WarpMemory<HEAD_DIM>& own = memory.warps[warp];
     float2 softmax[2] = {{MIN_SCORE, 0.0f}, {MIN_SCORE, 0.0f}};
-    u32 probs[PAGES_PER_TILE][4];
-    if (tile.has_keys()) score_tile(probs, softmax, memory, pages, tile, cache.window);
+    float out[HEAD_DIM / STAGE_DIMS][STAGE_DIMS / 8][4] = {};
+    if (tile.has_keys()) {
+        u32 probs[PAGES_PER_TILE][4];
+        score_tile(probs, softmax, memory.queries[0], stream, tile, cache.window);
+#pragma unroll
+        for (int i = 0; i < stream.KEY_PIECES; i++) {
+            accumulate_pv(out[i / PAGES_PER_TILE], probs[i % PAGES_PER_TILE], stream.wait_for(stream.KEY_PIECES + i));
+            stream.release(stream.KEY_PIECES + i);
+        }
+    }
 
 #pragma unroll
-    for (int first = 0; first < HEAD_DIM; first += HEAD_CHUNK<HEAD_DIM>) {
-        if (first > 0) __syncthreads();
-        float out[HEAD_CHUNK<HEAD_DIM> / 8][4] = {};
-        if (tile.has_keys()) {
-            if (first > 0) pages.template copy<false>(own.tile, first);
-            wait_for_tile();
-#pragma unroll
-            for (int i = 0; i < PAGES_PER_TILE; i++)
-                accumulate_pv(out, probs[i], own.tile + i * PAGE_SIZE * HEAD_CHUNK<HEAD_DIM>);
-            __syncwarp();
-        }
+    for (int chunk = 0; chunk < HEAD_DIM / STAGE_DIMS; chunk++) {
+        if (chunk > 0) __syncthreads();
 #pragma unroll
         for (int r = 0; r < 2; r++) {
             if (quad + 8 * r >= tile.tokens * tile.group) continue;
             if (quad_lane == 0) memory.softmax[warp][quad + 8 * r] = softmax[r];
+            float* const dst = memory.warps[warp].out[quad + 8 * r] + 2 * quad_lane;
 #pragma unroll
-            for (int j = 0; j < HEAD_CHUNK<HEAD_DIM> / 8; j++)
-                *(float2*)&own.out[quad + 8 * r][8 * j + 2 * quad_lane] = {out[j][2 * r], out[j][2 * r + 1]};
+            for (int j = 0; j < STAGE_DIMS / 8; j++) *(float2*)(dst + 8 * j) = {out[chunk][j][2 * r], out[chunk][j][2 * r + 1]};
         }
         __syncthreads();
-        store_split<HEAD_DIM>(memory, cache.heads, tile.group, tile.tokens, tile.start / SPLIT_KEYS, first, partials);
+        store_split<HEAD_DIM>(memory, cache.heads, tile.group, tile.tokens, tile.start / SPLIT_KEYS, chunk * STAGE_DIMS,
+                              partials);
     }
 }
 
@@ -192,14 +218,14 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
     if (tokens == 0 || split < cache.window_start(row.x) / SPLIT_KEYS || split > last_split) return;
 
     const int* const page_table = cache.page_tables + (size_t)row.y * cache.max_pages;
-    const TilePages<HEAD_DIM> pages(cache, page_table, tile.start, tile.last_position());
+    const TileStream<HEAD_DIM> stream(memory.warps[warp], cache, page_table, tile.start, tile.last_position());
     // A tile that has no key of this pass can be read at once.
     const bool is_settled = stores_keys && tile.start + TILE_KEYS <= row.x;
     if (is_settled) {
-        pages.template copy<true>(memory.warps[warp].tile, 0);
-        pages.prefetch(PAGE_SIZE * HEAD_DIM, PAGE_SIZE * HEAD_DIM);
+        stream.start();
+        stream.prefetch(PAGE_SIZE * HEAD_DIM, PAGE_SIZE * HEAD_DIM);
     } else if (tile.has_keys()) {
-        pages.prefetch(0, 2 * PAGE_SIZE * HEAD_DIM);
+        stream.prefetch(0, 2 * PAGE_SIZE * HEAD_DIM);
     }
     wait_for_previous_kernel();
 
@@ -213,8 +239,8 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
         rope_head<HEAD_DIM>(qkv, rope, cache, blockIdx.x + token, {row.x + token, row.y}, head, memory.queries[i % 16]);
     }
     __syncthreads();
-    if (!is_settled && tile.has_keys()) pages.template copy<true>(memory.warps[warp].tile, 0);
-    attend_to_split(memory, pages, tile, cache, partials);
+    if (!is_settled && tile.has_keys()) stream.start();
+    attend_to_split(memory, stream, tile, cache, partials);
 }
 
 KERNEL(128, 3)

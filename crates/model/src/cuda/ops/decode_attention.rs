@@ -6,7 +6,7 @@ use super::{
     kv_cache::{AttentionShape, KvCache},
     rope::RopeArgs,
 };
-use crate::cuda::driver::{Gpu, Launch, Work};
+use crate::cuda::driver::{Gpu, Launch, Target, Work};
 
 /// The number of keys that one thread block handles. Longer sequences are split across several blocks.
 pub(crate) const SPLIT_KEYS: usize = 256;
@@ -22,9 +22,13 @@ kernels! {
     }
 }
 
-/// The size of `DecodeMemory`: a chunk of a split's keys, 16 queries, and four softmax states for each.
-fn shared_bytes(head_dim: usize) -> usize {
-    2 * (SPLIT_KEYS * head_dim.min(128) + 16 * head_dim) + 4 * 16 * size_of::<[f32; 2]>()
+/// The size of `DecodeMemory`: the stages of four warps, 16 queries, and four softmax states for each.
+fn shared_bytes(target: Target, head_dim: usize) -> usize {
+    let stages = match target {
+        Target::Hopper => 8,
+        Target::Portable => 3,
+    };
+    2 * (4 * stages * 16 * 64 + 16 * head_dim) + 4 * 16 * size_of::<[f32; 2]>()
 }
 
 impl DecodeAttention {
@@ -36,7 +40,25 @@ impl DecodeAttention {
         };
         let grid = [shape.rows, kv_heads, self.partials.splits as usize];
         let kernel = format!("decode_attention_{}", shape.head_dim);
-        let launch = Launch::new(grid, 128, work).with_shared_bytes(shared_bytes(shape.head_dim));
+        let shared_bytes = shared_bytes(gpu.target(), shape.head_dim);
+        let launch = Launch::new(grid, 128, work).with_shared_bytes(shared_bytes);
         gpu.launch(&kernel, self, launch.starting_early())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The driver takes 1 KB of an SM's shared memory for each block.
+    fn blocks_per_sm(target: Target, head_dim: usize, sm_kib: usize) -> usize {
+        (sm_kib << 10) / (shared_bytes(target, head_dim) + 1024)
+    }
+
+    #[test]
+    fn several_blocks_fit_on_an_sm_of_every_card() {
+        let on_geforce = [64, 128, 256].map(|width| blocks_per_sm(Target::Portable, width, 100));
+        assert_eq!(on_geforce, [3, 3, 2]);
+        assert_eq!(blocks_per_sm(Target::Hopper, 128, 228), 3);
     }
 }

@@ -38,7 +38,7 @@ __device__ inline void copy_pages(bf16* stage, const PagedSequence& sequence, in
         const int id = sequence.page_table[min(start + page * PAGE_SIZE, sequence.last_position) / PAGE_SIZE];
         const int offset = KEYS ? in_page / VECTORS_PER_KEY * HEAD_DIM + in_page % VECTORS_PER_KEY * 8 : in_page * 8;
         const bf16* const src = page_keys(sequence.cache, id, blockIdx.x, HEAD_DIM) + first + offset;
-        const int dst = KEYS ? swizzled_key_vector<HEAD_DIM>(vector) : vector;
+        const int dst = KEYS ? swizzled_key_vector<HEAD_CHUNK<HEAD_DIM>>(vector) : vector;
         asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" ::"r"((u32)__cvta_generic_to_shared(stage + 8 * dst)),
                      "l"(src)
                      : "memory");
@@ -56,6 +56,22 @@ __device__ inline void copy_values(bf16* stage, const PagedSequence& sequence, i
     constexpr int VALUES = PAGE_SIZE * HEAD_CHUNK<HEAD_DIM> / QUARTERS;
     copy_pages<HEAD_DIM, VALUES / 8, false>(stage, sequence, start, PAGE_SIZE * HEAD_DIM + quarter * VALUES,
                                             key_tiles * PAGES_PER_TILE);
+}
+
+// Accumulates Q K^T for 64 keys in shared memory and one chunk of the head. Queries are loaded again for every tile of
+// keys, because they don't fit in registers next to the output.
+template <int HEAD_DIM>
+__device__ inline void qk_tile(float (&scores)[PAGES_PER_TILE][2][4], const bf16* queries, const u32 (&q_offsets)[2],
+                               int chunk, const bf16* keys) {
+    constexpr int WIDTH = HEAD_CHUNK<HEAD_DIM>;
+#pragma unroll
+    for (int step = 0; step < WIDTH / 32; step++) {
+        const bf16* const src = queries + chunk * WIDTH + 32 * step;
+        const uint4 rows[2] = {*(const uint4*)(src + q_offsets[0]), *(const uint4*)(src + q_offsets[1])};
+#pragma unroll
+        for (int page = 0; page < PAGES_PER_TILE; page++)
+            qk_page<WIDTH>(scores[page], rows, keys + page * PAGE_SIZE * WIDTH, step);
+    }
 }
 
 // Computes P V over one split, for a quarter of a chunk's dimensions. The warp attends to the first `visible` keys.

@@ -33,6 +33,8 @@ __device__ inline bool is_last_block(u32* counter) {
     return is_last;
 }
 
+__device__ inline int column_tiles(const LinearInput& out) { return (out.in_features + BLOCK_COLUMNS - 1) / BLOCK_COLUMNS; }
+
 // Adds the split-K partial sums of x A^T in a fixed order. Only the last block to finish a tile of rows calls this.
 __device__ inline void reduce_split_k(const LinearInput& out, int first_row) {
     const int pairs = min(BLOCK_ROWS, out.rows - first_row) * out.lora_cols / 2;
@@ -40,7 +42,7 @@ __device__ inline void reduce_split_k(const LinearInput& out, int first_row) {
         const float* src = out.partials + (size_t)first_row * out.lora_cols + 2 * i;
         float2 sum = {0.0f, 0.0f};
 #pragma unroll 4
-        for (int split = 0; split < gridDim.x; split++) {
+        for (int split = 0; split < column_tiles(out); split++) {
             const float2 part = __ldcg((const float2*)(src + (size_t)split * out.rows * out.lora_cols));
             sum.x += part.x;
             sum.y += part.y;
@@ -51,20 +53,14 @@ __device__ inline void reduce_split_k(const LinearInput& out, int first_row) {
     }
 }
 
-// The epilogue of every kernel that feeds a linear layer. It writes x and dropout(x) A^T.
-//
-// `values(row, column, x)` computes eight consecutive elements of x, and a whole warp calls it for the same row. Each
-// block multiplies its tile of x by the same columns of A (split-K). The blocks of one row tile are adjacent in the
-// grid, so that the inputs that they share stay in the L2 cache. At most MODULES LoRA modules share x.
-//
-// Grid: (in_features / 256, rows / 16), 256 threads.
-template <int MODULES = 1, class Values>
-__device__ inline void write_linear_input(const LinearInput& out, Values values) {
+// Writes one tile of 256 columns of x, and its partial sums of dropout(x) A^T. See `write_linear_input`.
+template <int MODULES, class Values>
+__device__ inline void write_column_tile(const LinearInput& out, int column_tile, Values values) {
     // With dropout, each module has its own masked tile of x. The padding avoids bank conflicts.
     __shared__ __align__(16) bf16 tiles[MODULES][BLOCK_ROWS][BLOCK_COLUMNS + 32];
     const LoraDropout& dropout = out.dropout;
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, quad = lane / 4, quad_lane = lane % 4;
-    const int first_row = blockIdx.y * BLOCK_ROWS, first_column = blockIdx.x * BLOCK_COLUMNS;
+    const int first_row = blockIdx.y * BLOCK_ROWS, first_column = column_tile * BLOCK_COLUMNS;
     const int steps = min(BLOCK_COLUMNS, out.in_features - first_column) / 32;
     uint4 a[BLOCK_COLUMNS / 32];
     const auto load_a = [&](int lora_column) {
@@ -111,10 +107,26 @@ __device__ inline void write_linear_input(const LinearInput& out, Values values)
         }
         if (lora_column + 8 * BLOCK_WARPS < out.lora_cols) load_a(lora_column + 8 * BLOCK_WARPS);
         const int row = first_row + quad;
-        float* dst = out.partials + ((size_t)blockIdx.x * out.rows + row) * out.lora_cols + lora_column + 2 * quad_lane;
+        float* dst = out.partials + ((size_t)column_tile * out.rows + row) * out.lora_cols + lora_column + 2 * quad_lane;
         if (row < out.rows) *(float2*)dst = {d[0], d[1]};
         if (row + 8 < out.rows) *(float2*)(dst + 8 * out.lora_cols) = {d[2], d[3]};
     }
+}
 
-    if (is_last_block(&out.counters[blockIdx.y])) reduce_split_k(out, first_row);
+// A block calls this after its last tile.
+__device__ inline void finish_linear_input(const LinearInput& out) {
+    if (out.lora_cols > 0 && is_last_block(&out.counters[blockIdx.y])) reduce_split_k(out, blockIdx.y * BLOCK_ROWS);
+}
+
+// The epilogue of every kernel that feeds a linear layer. It writes x and dropout(x) A^T.
+//
+// `values(row, column, x)` computes eight consecutive elements of x, and a whole warp calls it for the same row. Each
+// block multiplies its tile of x by the same columns of A (split-K). The blocks of one row tile are adjacent in the
+// grid, so that the inputs that they share stay in the L2 cache. At most MODULES LoRA modules share x.
+//
+// Grid: (in_features / 256, rows / 16), 256 threads.
+template <int MODULES = 1, class Values>
+__device__ inline void write_linear_input(const LinearInput& out, Values values) {
+    write_column_tile<MODULES>(out, blockIdx.x, values);
+    finish_linear_input(out);
 }

@@ -36,6 +36,12 @@ impl LinearInput {
 
     /// Describes the launch of a kernel that reads `bytes_per_element` for each element of x.
     pub(super) fn launch(&self, bytes_per_element: usize) -> Launch {
+        let tiles = (self.in_features as usize).div_ceil(BLOCK_COLUMNS);
+        self.launch_across(tiles, bytes_per_element)
+    }
+
+    /// Like [`Self::launch`], with this many `blocks` for each tile of rows.
+    pub(super) fn launch_across(&self, blocks: usize, bytes_per_element: usize) -> Launch {
         let rows = self.rows as usize;
         let columns = self.in_features as usize;
         let lora_cols = self.lora_cols as usize;
@@ -43,12 +49,7 @@ impl LinearInput {
             bytes: (bytes_per_element + 2) * rows * columns + 2 * lora_cols * (rows + columns),
             flops: 2 * rows * columns * lora_cols,
         };
-        let grid = [
-            columns.div_ceil(BLOCK_COLUMNS),
-            rows.div_ceil(BLOCK_ROWS),
-            1,
-        ];
-        Launch::new(grid, 256, work)
+        Launch::new([blocks, rows.div_ceil(BLOCK_ROWS), 1], 256, work)
     }
 }
 

@@ -16,7 +16,8 @@ token_logprobs(const float* logits, float temperature, float top_p, float min_p,
     params.top_k = top_k;
     LogitsRow row = {logits + (size_t)blockIdx.x * vocab_size, vocab_size, 0.0f, 1.0f / temperature};
     const int token = tokens[blockIdx.x];
-    const float total = softmax_denominator(row, warp_sums);
+    float lane_gaps;
+    const float total = softmax_denominator(row, warp_sums, &lane_gaps);
     const u64 min_key = min_kept_key(row, params, total);
     const auto kept_exp = [&](int id) {
         const float logit = row.logits[id];
@@ -25,7 +26,8 @@ token_logprobs(const float* logits, float temperature, float top_p, float min_p,
     const auto weighted_gap = [&](int id) { return kept_exp(id) * row.gap(row.logits[id]); };
     const int size = (vocab_size + 31) / 32;
     float sum = min_key > 0 ? block_sum(warp_sums, 0, size, vocab_size, kept_exp) : total;
-    float weighted_gaps = block_sum(warp_sums, 0, size, vocab_size, weighted_gap);
+    float weighted_gaps =
+        min_key > 0 ? block_sum(warp_sums, 0, size, vocab_size, weighted_gap) : block_sum(warp_sums, lane_gaps);
     const float token_gap = row.gap(row.logits[token]);
     if (row.sort_key(token, row.logits[token]) < min_key) {
         sum += row.exp(row.logits[token]);

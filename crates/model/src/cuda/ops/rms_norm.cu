@@ -1,30 +1,48 @@
 #include "linear_input.cuh"
 
+// A whole warp calls this for the same row.
+__device__ inline float row_rstd(const float* row, int hidden, float eps) {
+    float sum_squares = 0.0f;
+    for (int i = 4 * (threadIdx.x % 32); i < hidden; i += 128 * LOADS_IN_FLIGHT) {
+        float4 v[LOADS_IN_FLIGHT];
+#pragma unroll
+        for (int j = 0; j < LOADS_IN_FLIGHT; j++) v[j] = i + 128 * j < hidden ? *(const float4*)(row + i + 128 * j) : float4{};
+#pragma unroll
+        for (int j = 0; j < LOADS_IN_FLIGHT; j++)
+            sum_squares += v[j].x * v[j].x + v[j].y * v[j].y + v[j].z * v[j].z + v[j].w * v[j].w;
+    }
+    return rsqrtf(warp_sum(sum_squares) / hidden + eps);
+}
+
 // Computes x = h / sqrt(mean(h^2) + eps) * weight, the input of a linear layer. `row_ids` selects rows of h, or is
 // null.
 //
 // The residual stream h stays in f32, because in bf16 each layer's addition would lose everything below 1/256 of the
 // sum. The matmuls add to it themselves (beta = 1), so there is no fused residual addition here.
+//
+// Grid: (up to in_features / 256, rows / 16), 256 threads. The blocks along x take tiles of columns in turn, and each
+// reads whole rows for their rstd. The bits don't depend on their number.
 KERNEL(256, 3)
 rms_norm(const float* h, const int* row_ids, const float* weight, float eps, LinearInput out) {
-    write_linear_input<MAX_FUSED_MODULES>(out, [&](int row, int column, float (&x)[8]) {
-        const float* src = h + (size_t)(row_ids ? row_ids[row] : row) * out.in_features;
-        float sum_squares = 0.0f;
-        for (int i = 4 * (threadIdx.x % 32); i < out.in_features; i += 128 * LOADS_IN_FLIGHT) {
-            float4 v[LOADS_IN_FLIGHT];
+    __shared__ float rstds[BLOCK_ROWS];
+    for (int tile = blockIdx.x; tile < column_tiles(out); tile += gridDim.x) {
+        write_column_tile<MAX_FUSED_MODULES>(out, tile, [&](int row, int column, float (&x)[8]) {
+            const float* src = h + (size_t)(row_ids ? row_ids[row] : row) * out.in_features;
+            if (tile == blockIdx.x) {
+                const float own = row_rstd(src, out.in_features, eps);
+                if (threadIdx.x % 32 == 0) rstds[row % BLOCK_ROWS] = own;
+                __syncwarp();
+            }
+            const float rstd = rstds[row % BLOCK_ROWS];
+            const float4 left = *(const float4*)(src + column), right = *(const float4*)(src + column + 4);
+            const float values[8] = {left.x, left.y, left.z, left.w, right.x, right.y, right.z, right.w};
 #pragma unroll
-            for (int j = 0; j < LOADS_IN_FLIGHT; j++)
-                v[j] = i + 128 * j < out.in_features ? *(const float4*)(src + i + 128 * j) : float4{};
-#pragma unroll
-            for (int j = 0; j < LOADS_IN_FLIGHT; j++)
-                sum_squares += v[j].x * v[j].x + v[j].y * v[j].y + v[j].z * v[j].z + v[j].w * v[j].w;
-        }
-        const float rstd = rsqrtf(warp_sum(sum_squares) / out.in_features + eps);
-        const float4 left = *(const float4*)(src + column), right = *(const float4*)(src + column + 4);
-        const float values[8] = {left.x, left.y, left.z, left.w, right.x, right.y, right.z, right.w};
-#pragma unroll
-        for (int i = 0; i < 8; i++) x[i] = values[i] * rstd * weight[column + i];
-    });
+            for (int i = 0; i < 8; i++) x[i] = values[i] * rstd * weight[column + i];
+        });
+        // The next tile overwrites this one in shared memory.
+        __syncthreads();
+    }
+    finish_linear_input(out);
 }
 
 // Adds the input gradient of `rms_norm` to dh, the gradient of the residual stream:

@@ -30,6 +30,12 @@ impl RmsNorm {
     pub(crate) fn launch(&self, gpu: &Gpu) -> Result<()> {
         gpu.launch("rms_norm", self, self.out.launch(4))
     }
+
+    /// Gives each block whole rows, so that only one reads a row for its rstd. Decoding has too few
+    /// rows to fill a GPU that way.
+    pub(crate) fn launch_on_whole_rows(&self, gpu: &Gpu) -> Result<()> {
+        gpu.launch("rms_norm", self, self.out.launch_across(1, 4))
+    }
 }
 
 impl RmsNormBackward {

@@ -29,7 +29,7 @@ rope_and_cache_256(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
 }
 
 struct AttentionGradients {
-    const float *q, *k, *v;
+    const bf16 *q, *k, *v;
 };
 
 // The backward pass of `rope_and_cache`, with the same grid. It sums dK and dV over each GQA group in a fixed order,
@@ -44,14 +44,14 @@ __device__ inline void rope_backward(AttentionGradients gradients, const float* 
     const int row = index / heads, head = index % heads;
     if (row >= rope.rows) return;
     const int key_head = head - query_heads, value_head = key_head - kv_heads;
-    const float* src = key_head < 0 ? gradients.q : value_head < 0 ? gradients.k : gradients.v;
+    const bf16* src = key_head < 0 ? gradients.q : value_head < 0 ? gradients.k : gradients.v;
     const int source = key_head < 0 ? head : (value_head < 0 ? key_head : value_head) * group;
     src += ((size_t)row * query_heads + source) * HEAD_DIM + lane;
 
     float x[N] = {};
     for (int other = 0; other < (key_head < 0 ? 1 : group); other++)
 #pragma unroll
-        for (int i = 0; i < N; i++) x[i] += src[other * HEAD_DIM + 32 * i];
+        for (int i = 0; i < N; i++) x[i] += to_float(src[other * HEAD_DIM + 32 * i]);
     if (value_head < 0) {
         // Attention's gradients are for queries that were scaled by log2(e) / sqrt(head_dim), and leave out the ln(2)
         // of exp2.

@@ -43,7 +43,7 @@ impl RopeBackward {
     pub(crate) fn launch(&self, gpu: &Gpu, head_dim: usize) -> Result<()> {
         let heads = (self.rope.rows * (self.heads + 2 * self.kv_heads)) as usize;
         let query_heads = (self.rope.rows * self.heads) as usize;
-        let work = Work::bytes((12 * query_heads + 2 * heads) * head_dim);
+        let work = Work::bytes((6 * query_heads + 2 * heads) * head_dim);
         let launch = Launch::new([heads.div_ceil(4), 1, 1], 128, work);
         gpu.launch(&format!("rope_backward_{head_dim}"), self, launch)
     }

@@ -36,19 +36,25 @@ struct LogitsRow {
     }
 };
 
-// Returns the sum of f over [first, end). Each warp sums `size` consecutive elements, and leaves its sum in
-// `warp_sums`.
+// Returns the sum of all threads' parts, and leaves each warp's in `warp_sums`.
+template <class T>
+__device__ inline T block_sum(T (&warp_sums)[32], T part) {
+    const int lane = threadIdx.x % 32;
+    const T sum = warp_sum(part);
+    __syncthreads();  // Slower warps may still be reading the previous sums.
+    if (lane == 0) warp_sums[threadIdx.x / 32] = sum;
+    __syncthreads();
+    return warp_sum(warp_sums[lane]);
+}
+
+// Returns the sum of f over [first, end). Each warp sums `size` consecutive elements.
 template <class T, class F>
 __device__ inline T block_sum(T (&warp_sums)[32], int first, int size, int end, F f) {
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, start = first + warp * size;
     T sum = 0;
 #pragma unroll 8
     for (int i = start + lane; i < min(start + size, end); i += 32) sum += f(i);
-    sum = warp_sum(sum);
-    __syncthreads();  // Slower warps may still be reading the previous sums.
-    if (lane == 0) warp_sums[warp] = sum;
-    __syncthreads();
-    return warp_sum(warp_sums[lane]);
+    return block_sum(warp_sums, sum);
 }
 
 template <class T>
@@ -126,28 +132,37 @@ __device__ inline u64 radix_select(const LogitsRow& row, u64 min_key, Weight wei
     }
 }
 
-// Finds the maximum logit and returns the softmax denominator, in one pass over the row.
-__device__ inline float softmax_denominator(LogitsRow& row, float (&warp_sums)[32]) {
+// Finds the maximum logit and returns the softmax denominator, in one pass over the row. Unless `weighted_gaps` is
+// null, it gets this lane's part of the sum of exp(logit) * gap(logit), from which the entropy follows.
+__device__ inline float softmax_denominator(LogitsRow& row, float (&warp_sums)[32], float* weighted_gaps = nullptr) {
     __shared__ float max_logit[32];
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, size = (row.vocab_size + 31) / 32;
     const int end = min((warp + 1) * size, row.vocab_size);
     const float scale = LOG2_E * row.inverse_temperature;
-    float lane_max = MIN_SCORE, sum = 0.0f;
+    float lane_max = MIN_SCORE, sum = 0.0f, gaps = 0.0f;
     for (int id = warp * size + lane; id < end; id += 32 * LOADS_IN_FLIGHT) {
         float x[LOADS_IN_FLIGHT], before = lane_max;
 #pragma unroll
         for (int i = 0; i < LOADS_IN_FLIGHT; i++) x[i] = id + 32 * i < end ? row.logits[id + 32 * i] : 2.0f * MIN_SCORE;
 #pragma unroll
         for (int i = 0; i < LOADS_IN_FLIGHT; i++) lane_max = fmaxf(lane_max, x[i]);
-        sum *= fast_exp2((before - lane_max) * scale);
+        const float rescale = fast_exp2((before - lane_max) * scale);
+        gaps = rescale * (gaps + (lane_max - before) * sum);
 #pragma unroll
-        for (int i = 0; i < LOADS_IN_FLIGHT; i++) sum += fast_exp2((x[i] - lane_max) * scale);
+        for (int i = 0; i < LOADS_IN_FLIGHT; i++) {
+            const float weight = fast_exp2((x[i] - lane_max) * scale);
+            // The intrinsic gives the sum the same bits with and without the gaps.
+            sum = __fmaf_rn(sum, i == 0 ? rescale : 1.0f, weight);
+            gaps += weight * (lane_max - x[i]);
+        }
     }
     const float max_of_warp = warp_max(lane_max);
     if (lane == 0) max_logit[warp] = max_of_warp;
     __syncthreads();
     row.max_logit = warp_max(max_logit[lane]);
-    sum = warp_sum(sum * fast_exp2((lane_max - row.max_logit) * scale));
+    const float rescale = fast_exp2((lane_max - row.max_logit) * scale);
+    if (weighted_gaps) *weighted_gaps = rescale * (gaps + (row.max_logit - lane_max) * sum) * row.inverse_temperature;
+    sum = warp_sum(sum * rescale);
     if (lane == 0) warp_sums[warp] = sum;
     __syncthreads();
     return warp_sum(warp_sums[lane]);

@@ -36,6 +36,15 @@ impl GatherTokens {
 }
 
 impl ApplyTokenBitmask {
+    pub(crate) fn new(logits: u64, allowed: u64, vocab: usize) -> Self {
+        Self {
+            logits,
+            allowed,
+            vocab_size: vocab as i32,
+            words: vocab.div_ceil(u32::BITS as usize) as i32,
+        }
+    }
+
     pub(crate) fn launch(&self, gpu: &Gpu, rows: usize) -> Result<()> {
         let vocab = self.vocab_size as usize;
         let work = Work::bytes(4 * rows * (vocab + self.words as usize));

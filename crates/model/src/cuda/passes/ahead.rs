@@ -169,7 +169,7 @@ impl CudaModel {
         if specs.iter().all(|spec| spec.allowed == AllowedTokens::ALL) {
             return Ok(true);
         }
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         if queued.results.step.strong_count() == 0 {
             return Ok(false);
         }
@@ -178,8 +178,9 @@ impl CudaModel {
         for (row, spec) in rows.iter().zip(specs) {
             allowed[*row] = &spec.allowed;
         }
-        let output = state.work.output(self.config.vocab_size)?;
-        output.constrain(&self.gpu, 0, &allowed)?;
+        let vocab = self.config.vocab_size;
+        state.work.constrain(&self.gpu, 0, &allowed, vocab)?;
+        let output = state.work.output(vocab)?;
         queued
             .results
             .copy_from(&self.gpu, &output, allowed.len())?;

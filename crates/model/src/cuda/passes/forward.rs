@@ -59,6 +59,8 @@ pub(crate) struct CudaPass<'a> {
     pub(crate) dropout: Option<&'a CudaDropout>,
     /// See [`Gpu::uses_sliced_matmul`].
     pub(crate) is_sliced: bool,
+    /// Whether this is a training pass with `packed_attention`.
+    pub(crate) is_packed: bool,
     pub(crate) matmuls: &'a mut Matmuls,
     /// The maximum number of rows for which a quantized matmul dequantizes its weights in
     /// registers.
@@ -265,14 +267,17 @@ impl CudaPass<'_> {
         weight: &Buffer<f32>,
         out: LinearInput,
     ) -> Result<()> {
-        RmsNorm {
+        let norm = RmsNorm {
             h,
             row_ids: which,
             weight: weight.at(0),
             eps: self.config.stream_eps(),
             out,
+        };
+        if self.step.is_training() {
+            return norm.launch_on_whole_rows(self.gpu);
         }
-        .launch(self.gpu)
+        norm.launch(self.gpu)
     }
 
     /// Computes y = x Wᵀ. The three GPU addresses are the input x, the residual to add, and the

@@ -60,10 +60,10 @@ impl CudaGraphCache {
             && !self.has_warned
         {
             self.has_warned = true;
-            gpu.warn_once(format!(
+            tracing::warn!(
                 "CUDA graph capture failed, so such decoding steps run without a CUDA graph, \
                  which is slower for small batches: {error}"
-            ));
+            );
         }
         if self.captured.len() >= MAX_GRAPHS {
             self.captured.clear();

@@ -17,8 +17,22 @@ pub(super) struct Inputs {
     uploaded: Vec<i32>,
 }
 
+/// Uploads like [`Inputs::upload`], after making room for `words`.
+pub(super) fn upload(
+    gpu: &Gpu,
+    place: &mut Option<Inputs>,
+    words: Vec<i32>,
+    tables: usize,
+) -> Result<u64> {
+    let inputs = match place.take().filter(|held| held.on_gpu.len() >= words.len()) {
+        Some(inputs) => inputs,
+        None => Inputs::new(gpu, words.len().next_power_of_two())?,
+    };
+    place.insert(inputs).upload(gpu, words, tables)
+}
+
 impl Inputs {
-    pub(super) fn new(gpu: &Gpu, len: usize) -> Result<Self> {
+    fn new(gpu: &Gpu, len: usize) -> Result<Self> {
         Ok(Self {
             on_gpu: Buffer::new(gpu, len)?,
             staging: Pinned::new(gpu, len)?,
@@ -26,13 +40,9 @@ impl Inputs {
         })
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.on_gpu.len()
-    }
-
     /// Starts copying `words` to the GPU, and returns their address there. Kernels may overwrite those
     /// before `tables`, where the page tables begin.
-    pub(super) fn upload(&mut self, gpu: &Gpu, mut words: Vec<i32>, tables: usize) -> Result<u64> {
+    fn upload(&mut self, gpu: &Gpu, mut words: Vec<i32>, tables: usize) -> Result<u64> {
         let ranges = changed_ranges(&mem::take(&mut self.uploaded), &words, tables);
         self.staging.upload(gpu, &words, &ranges, &self.on_gpu)?;
         // No page has this number, so the next upload can't take an overwritten word for unchanged.

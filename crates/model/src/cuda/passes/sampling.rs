@@ -75,6 +75,7 @@ impl CudaModel {
             attended: Attended::in_spans(spans, step.rows - step.decoding),
             dropout: None,
             is_sliced: self.is_sliced,
+            is_packed: false,
             matmuls: &mut state.matmuls,
             // Using one kernel for any number of rows keeps sampling batch-invariant.
             max_fused_dequant_rows: usize::MAX,
@@ -89,10 +90,11 @@ impl CudaModel {
         } else {
             pass.run(weights)?;
         }
-        let output = state.work.output(self.config.vocab_size)?;
+        let vocab = self.config.vocab_size;
         let allowed: Vec<_> = rows.requests.iter().map(RowRequest::allowed).collect();
-        output.constrain(gpu, rows.wanted.len() - allowed.len(), &allowed)?;
-        take(&output)
+        let first = rows.wanted.len() - allowed.len();
+        state.work.constrain(gpu, first, &allowed, vocab)?;
+        take(&state.work.output(vocab)?)
     }
 }
 

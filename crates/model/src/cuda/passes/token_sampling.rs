@@ -98,22 +98,6 @@ impl PassOutput<'_> {
         self.logits.read(0, to)
     }
 
-    /// Masks the logits of the rows from `first` on and samples again, if any row uses constrained
-    /// decoding. The pass itself applies no mask, because its launches must stay the same for CUDA graphs.
-    pub(crate) fn constrain(
-        &self,
-        gpu: &Gpu,
-        first: usize,
-        allowed: &[&AllowedTokens],
-    ) -> Result<()> {
-        if allowed.iter().all(|one| **one == AllowedTokens::ALL) {
-            return Ok(());
-        }
-        mask_logits(gpu, self.logits.at(first * self.vocab), allowed, self.vocab)?;
-        let at = [self.step.at.requests, self.step.at.sampled];
-        launch(gpu, first + allowed.len(), at, self.vocab)
-    }
-
     /// Copies one row's logits to a new buffer on the GPU.
     pub(crate) fn row(&self, row: usize) -> Result<Buffer<f32>> {
         self.logits.part(row * self.vocab..(row + 1) * self.vocab)
@@ -202,16 +186,14 @@ pub(crate) fn mask_logits(
     allowed: &[&AllowedTokens],
     vocab: usize,
 ) -> Result<()> {
-    let bits: Vec<u32> = allowed.iter().flat_map(|one| one.to_bits(vocab)).collect();
-    let bits = Buffer::from_slice(gpu, &bits)?;
-    let words = vocab.div_ceil(u32::BITS as usize);
-    ApplyTokenBitmask {
-        logits,
-        allowed: bits.at(0),
-        vocab_size: vocab as i32,
-        words: words as i32,
-    }
-    .launch(gpu, allowed.len())
+    let masks = Buffer::from_slice(gpu, &mask_words(allowed, vocab))?;
+    ApplyTokenBitmask::new(logits, masks.at(0), vocab).launch(gpu, allowed.len())
+}
+
+/// Returns one bit for each token of each row.
+pub(crate) fn mask_words(allowed: &[&AllowedTokens], vocab: usize) -> Vec<i32> {
+    let words = allowed.iter().flat_map(|one| one.to_bits(vocab));
+    words.map(u32::cast_signed).collect()
 }
 
 /// Launches the `sample_tokens` kernel. `requests` `[rows, 8]` and `sampled` `[rows, 2]` are GPU addresses.

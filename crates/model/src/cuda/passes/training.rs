@@ -210,7 +210,7 @@ pub(crate) struct BackwardBuffers {
     pub(crate) dx: u64,
     /// Each LoRA module's input after its dropout mask, `[modules, rows, in_features]`.
     pub(crate) masked_x: u64,
-    /// The gradients of queries, keys and values for each query head, in f32.
+    /// The gradients of queries, keys and values for each query head, in bf16.
     pub(crate) heads: [u64; 3],
     pub(crate) lse_delta: u64,
     /// The gradient of the QKV projection's output.
@@ -250,7 +250,7 @@ impl SharedBuffers {
                 dh_bf16: arena.take::<bf16>(rows * widths.hidden),
                 dx: arena.take::<bf16>(rows * widest),
                 masked_x: arena.take::<bf16>(rows * widest.max(MAX_FUSED_MODULES * widths.hidden)),
-                heads: [(); 3].map(|()| arena.take::<f32>(rows * q)),
+                heads: [(); 3].map(|()| arena.take::<bf16>(rows * q)),
                 lse_delta: arena.take::<f32>(2 * rows * queries),
                 qkv: arena.take::<bf16>(rows * widths.qkv),
                 recurrent: RecurrentGradients::new(arena, &widths.recurrent, rows, sequences),
@@ -400,6 +400,7 @@ impl CudaModel {
             attended: saved.plan.attended,
             dropout: saved.dropout.as_ref(),
             is_sliced: self.is_sliced,
+            is_packed: self.is_packed,
             matmuls,
             max_fused_dequant_rows: crate::cuda::quantized::MAX_FUSED_DEQUANT_ROWS,
         }

@@ -12,13 +12,21 @@ use crate::cuda::{
         flash_attention::QUERIES,
         linear_input::{BLOCK_COLUMNS, BLOCK_ROWS},
         linear_output::SQUARE_COLUMNS,
+        sampling::ApplyTokenBitmask,
     },
     passes::token_sampling::{self, PassOutput},
-    passes::{inputs::Inputs, sliced::slice_floats, training::Widths},
+    passes::{
+        inputs::{self, Inputs},
+        sliced::slice_floats,
+        training::Widths,
+    },
 };
 use crate::{
     cuda::passes::mixers::recurrent::{RecurrentRows, encode_sequence},
-    kernels::attention::{Heads, PAGE, Span},
+    kernels::{
+        attention::{Heads, PAGE, Span},
+        distribution::AllowedTokens,
+    },
     rotary::CosSin,
 };
 use tina_model_files::{ModelError, Result};
@@ -29,6 +37,8 @@ pub(crate) struct Workspace {
     /// The inputs of a pass: positions, attention tiles, sampling parameters, token IDs, the rows
     /// that need logits, and page tables.
     inputs: Option<Inputs>,
+    /// The token masks of constrained decoding, which are uploaded while a queued pass runs.
+    masks: Option<Inputs>,
     /// The last pass. Its inputs and logits are intact for as long as this is kept.
     last: Option<Arc<Step>>,
     /// The RoPE cosines and sines by position, `[tables, positions, rotary_dim / 2, 2]`. The key
@@ -93,6 +103,12 @@ pub(crate) struct Step {
     /// The address and size of the prompts' recurrent states in a training pass.
     pub(crate) prompt_states: (u64, usize),
     pub(crate) at: Addresses,
+}
+
+impl Step {
+    pub(crate) fn is_training(&self) -> bool {
+        self.query_tiles > 0
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -307,7 +323,7 @@ impl Workspace {
         let starts = [tiles, sequences, sampling_params, ids, which].map(&mut add);
         let tables_start = inputs.len();
         append_page_tables(spans, table, pages.layers, &mut inputs);
-        let inputs_at = self.upload(gpu, inputs, tables_start)?;
+        let inputs_at = inputs::upload(gpu, &mut self.inputs, inputs, tables_start)?;
         let address_of = |start: usize| inputs_at + (start * size_of::<i32>()) as u64;
         let [tiles, sequences, requests, tokens, which] = starts.map(address_of);
         let tables = address_of(tables_start);
@@ -337,13 +353,27 @@ impl Workspace {
         Ok(step)
     }
 
-    /// Starts copying the inputs to the GPU, and returns their address there.
-    fn upload(&mut self, gpu: &Gpu, words: Vec<i32>, tables: usize) -> Result<u64> {
-        let inputs = match self.inputs.take().filter(|held| held.len() >= words.len()) {
-            Some(inputs) => inputs,
-            None => Inputs::new(gpu, words.len().next_power_of_two())?,
-        };
-        self.inputs.insert(inputs).upload(gpu, words, tables)
+    /// Masks the last pass's logits from row `first` on and samples again, if any row uses constrained
+    /// decoding. The pass itself applies no mask, because its launches must stay the same for CUDA graphs.
+    pub(crate) fn constrain(
+        &mut self,
+        gpu: &Gpu,
+        first: usize,
+        allowed: &[&AllowedTokens],
+        vocab: usize,
+    ) -> Result<()> {
+        if allowed.iter().all(|one| **one == AllowedTokens::ALL) {
+            return Ok(());
+        }
+        let words = token_sampling::mask_words(allowed, vocab);
+        let len = words.len();
+        let masks = inputs::upload(gpu, &mut self.masks, words, len)?;
+
+        let output = self.output(vocab)?;
+        let logits = output.logits.at(first * vocab);
+        ApplyTokenBitmask::new(logits, masks, vocab).launch(gpu, allowed.len())?;
+        let at = [output.step.at.requests, output.step.at.sampled];
+        token_sampling::launch(gpu, first + allowed.len(), at, vocab)
     }
 
     /// Returns the logits and sampled tokens of the last pass.

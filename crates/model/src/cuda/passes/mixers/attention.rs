@@ -48,7 +48,7 @@ impl CudaPass<'_> {
         };
         let (gate, prefill_rows) = (self.gate(layer, attention), rows - self.step.decoding);
         let mut rope = self.rope_args(layer, attention);
-        if self.is_sliced && self.step.query_tiles > 0 && head_dim <= MAX_PACKED_HEAD_DIM {
+        if self.is_packed && head_dim <= MAX_PACKED_HEAD_DIM {
             return self.packed_attention(rope, cache, gate, out);
         }
 
