@@ -84,11 +84,33 @@ fn has_one_order() -> bool {
     [90, 100].contains(&capability())
 }
 
+/// What the heuristic knows of a matmul.
+#[derive(Clone, Copy)]
+pub(super) struct Problem {
+    pub(super) rows: usize,
+    pub(super) inputs: usize,
+    pub(super) outputs: usize,
+    pub(super) is_bf16: bool,
+}
+
+impl Problem {
+    fn has_other_order(self) -> bool {
+        let Ok(text) = std::env::var("TINA_GPU_EMULATOR_OTHER_ORDER") else {
+            return false;
+        };
+        let is_named = text == format!("inputs={}", self.inputs)
+            || text == format!("outputs={}", self.outputs)
+            || (text == "bf16" && self.is_bf16);
+        text == format!("rows={}", self.rows) || (is_named && self.rows < MANY_ROWS)
+    }
+}
+
 /// Returns the numbers of the heuristic's algorithms, the best first.
-pub(super) fn ranking(rows: usize) -> Range<u64> {
+pub(super) fn ranking(problem: Problem) -> Range<u64> {
+    let rows = problem.rows;
     // For one row, B200 has matrix-vector kernels with another order.
     let is_vector = capability() == 100 && rows == 1;
-    if is_vector || (rows < MANY_ROWS && !has_one_order()) {
+    if is_vector || problem.has_other_order() || (rows < MANY_ROWS && !has_one_order()) {
         FOR_FEW_ROWS
     } else {
         FOR_MANY_ROWS

@@ -340,6 +340,16 @@ impl Matmuls {
         queries
     }
 
+    /// Returns the algorithm that a matmul of this shape tries first, without running it.
+    pub(crate) fn preferred_algorithm(&mut self, shape: MatmulShape) -> Result<Option<Algorithm>> {
+        for query in self.queries(shape) {
+            if let Some(first) = self.candidates(query)?.first() {
+                return Ok(Some(*first));
+            }
+        }
+        Ok(None)
+    }
+
     fn candidates(&mut self, query: Query) -> Result<Vec<Algorithm>> {
         if let Some(known) = self.candidates.get(&query) {
             return Ok(known.clone());

@@ -1,4 +1,4 @@
-//! Checks whether cuBLASLt gives a row the same bits in batches of any size, with a model's matrices.
+//! Checks whether cuBLASLt gives a row the same bits in batches of any size, in each matmul of sampling.
 
 use half::bf16;
 use tina_model_files::{ModelConfig, Result};
@@ -10,84 +10,145 @@ use crate::{
             copy::copy_columns,
             matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
         },
-        weights::{FUSED_MODULES, matmul_columns},
+        passes::workspace::padded,
+        weights::{FUSED_MODULES, GATE_UP, QKV, ROW_ALIGNMENT, matmul_columns},
     },
     vectors::signed_values,
 };
 
-/// Each of these batch sizes tends to get other tiles. The last exceeds the size for which an algorithm
-/// is chosen.
+/// These batch sizes always run, because an algorithm may fail for some of them. The last exceeds the
+/// size for which most GPUs choose their one algorithm.
 const ROW_COUNTS: [usize; 7] = [1, 4, 16, 32, 64, 128, 272];
-/// Another order of summation changes most sums, so a few of them show it.
-const COMPARED: usize = 64;
+/// This is a pass with the most slots that a worker can have, and a chunk of prefill.
+const MAX_ROWS: usize = 4608;
+/// A model can get any adapter later, so the paper's rank on all modules stands for them.
+const RANK: usize = 32;
 
 pub(super) fn cublaslt_is_batch_invariant(gpu: &Gpu, config: &ModelConfig) -> Result<bool> {
-    let mut sizes = Vec::new();
-    for layer in 0..config.layers {
-        for modules in FUSED_MODULES {
-            let size = [
-                config.widths(layer, modules[0]).0,
-                matmul_columns(config, layer, modules),
-            ];
-            if !sizes.contains(&size) {
-                sizes.push(size);
-            }
-        }
-    }
-
     let mut matmuls = Matmuls::without_warnings(gpu)?;
-    for size in sizes {
-        if !has_equal_bits(gpu, &mut matmuls, size)? {
+    for shape in sampling_shapes(config) {
+        if !has_equal_bits(gpu, &mut matmuls, shape)? {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-fn has_equal_bits(
-    gpu: &Gpu,
-    matmuls: &mut Matmuls,
-    [in_features, out_features]: [usize; 2],
-) -> Result<bool> {
-    let most_rows = ROW_COUNTS[ROW_COUNTS.len() - 1];
-    let w = noise(gpu, out_features, in_features, 1)?;
-    let x = noise(gpu, most_rows, in_features, 2)?;
-    let y = Buffer::<u32>::new(gpu, most_rows * out_features)?;
-
-    let mut results = Vec::new();
-    for rows in ROW_COUNTS {
-        let shape = MatmulShape {
-            rows,
-            in_features,
-            out_features,
-            strides: [in_features, in_features, out_features],
-            transposed: [false; 2],
-            out: OutputMode::F32,
-        };
-        matmuls.run(gpu, shape, MatmulOperands::new(w.at(0), x.at(0), y.at(0)))?;
-        let mut bits = vec![0; COMPARED.min(out_features)];
-        y.read(0, &mut bits)?;
-        results.push(bits);
+/// Returns the matmuls of one row, with and without an adapter.
+fn sampling_shapes(config: &ModelConfig) -> Vec<MatmulShape> {
+    let lm_head = one_row(config.hidden_size, 0, config.vocab_size, OutputMode::F32);
+    let mut shapes = vec![lm_head];
+    for layer in 0..config.layers {
+        for (which, modules) in FUSED_MODULES.into_iter().enumerate() {
+            let inputs = config.widths(layer, modules[0]).0;
+            let outputs = matmul_columns(config, layer, modules);
+            let out = match which {
+                GATE_UP => OutputMode::Bf16,
+                QKV => OutputMode::F32,
+                _ if config.post_norms => OutputMode::F32,
+                _ => OutputMode::AccumulateF32,
+            };
+            for lora_cols in [0, RANK * modules.len()] {
+                let shape = one_row(inputs, lora_cols, outputs, out);
+                if !shapes.contains(&shape) {
+                    shapes.push(shape);
+                }
+            }
+        }
     }
-    Ok(results.iter().all(|bits| *bits == results[0]))
+    shapes
 }
 
-/// Returns a matrix whose rows are overlapping windows of one random sequence, which spares the host
-/// from making millions of values. Their magnitudes differ, so that sums of products are inexact.
-fn noise(gpu: &Gpu, rows: usize, columns: usize, seed: u64) -> Result<Buffer<bf16>> {
-    let values = signed_values(8 * rows + columns, seed);
-    let values: Vec<bf16> = values
-        .iter()
-        .map(|value| bf16::from_f32(value.powi(3)))
-        .collect();
-    let sequence = Buffer::from_slice(gpu, &values)?;
-    let matrix = Buffer::new(gpu, rows * columns)?;
-    copy_columns(
-        gpu,
-        (sequence.at(0), 8),
-        (matrix.at(0), columns),
-        columns,
-        rows,
-    )?;
-    Ok(matrix)
+fn one_row(inputs: usize, lora_cols: usize, outputs: usize, out: OutputMode) -> MatmulShape {
+    let w_stride = inputs + lora_cols.next_multiple_of(ROW_ALIGNMENT);
+    MatmulShape {
+        rows: 1,
+        in_features: inputs + lora_cols,
+        out_features: outputs,
+        strides: [w_stride, inputs + lora_cols, outputs],
+        transposed: [false; 2],
+        out,
+    }
+}
+
+/// Returns [`ROW_COUNTS`], and a batch size for each further algorithm that a pass can get.
+fn row_counts(matmuls: &mut Matmuls, shape: MatmulShape) -> Result<Vec<usize>> {
+    let mut counts = Vec::new();
+    let mut algorithms = Vec::new();
+    let others = (1..=MAX_ROWS).filter(|rows| padded(*rows) == *rows);
+    for rows in ROW_COUNTS.into_iter().chain(others) {
+        let algorithm = matmuls.preferred_algorithm(MatmulShape { rows, ..shape })?;
+        if counts.len() < ROW_COUNTS.len() || !algorithms.contains(&algorithm) {
+            counts.push(rows);
+            algorithms.push(algorithm);
+        }
+    }
+    Ok(counts)
+}
+
+/// Multiplies batches of equal rows, and compares the first and the last row of all results.
+fn has_equal_bits(gpu: &Gpu, matmuls: &mut Matmuls, shape: MatmulShape) -> Result<bool> {
+    let operands = CancellingOperands::new(gpu, shape)?;
+    let row_bytes = shape.out_features * shape.out.size();
+    let mut expected = None;
+    for rows in row_counts(matmuls, shape)? {
+        let x = operands.x(gpu, rows)?;
+        let y = Buffer::<u8>::zeros(gpu, rows * row_bytes)?;
+        let at = MatmulOperands::new(operands.w.at(0), x.at(0), y.at(0));
+        matmuls.run(gpu, MatmulShape { rows, ..shape }, at)?;
+
+        for row in [0, rows - 1] {
+            let mut bits = vec![0; row_bytes];
+            y.read(row * row_bytes, &mut bits)?;
+            if *expected.get_or_insert_with(|| bits.clone()) != bits {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// The second half of each dot product cancels the first, so a result consists of rounding errors.
+/// Another order of summation then shows even in bf16.
+struct CancellingOperands {
+    w: Buffer<bf16>,
+    x_row: Buffer<bf16>,
+}
+
+impl CancellingOperands {
+    fn new(gpu: &Gpu, shape: MatmulShape) -> Result<Self> {
+        let half = shape.in_features / 2;
+        let mut x_row = noise(half, 2);
+        x_row.extend(noise(half, 2).into_iter().map(|value| -value));
+
+        // The rows are overlapping windows of one sequence, which spares the host millions of values.
+        let (rows, stride) = (shape.out_features, shape.strides[0]);
+        let repeated = noise(half, 1).into_iter().cycle();
+        let sequence = Buffer::from_slice(gpu, &Vec::from_iter(repeated.take(8 * rows + stride)))?;
+        let w = Buffer::new(gpu, rows * stride)?;
+        copy_columns(gpu, (sequence.at(0), 8), (w.at(0), stride), stride, rows)?;
+        Ok(Self {
+            w,
+            x_row: Buffer::from_slice(gpu, &x_row)?,
+        })
+    }
+
+    fn x(&self, gpu: &Gpu, rows: usize) -> Result<Buffer<bf16>> {
+        let columns = self.x_row.len();
+        let x = Buffer::new(gpu, rows * columns)?;
+        copy_columns(
+            gpu,
+            (self.x_row.at(0), 0),
+            (x.at(0), columns),
+            columns,
+            rows,
+        )?;
+        Ok(x)
+    }
+}
+
+/// The magnitudes of these values differ, so that sums of their products are inexact.
+fn noise(len: usize, seed: u64) -> Vec<bf16> {
+    let values = signed_values(len, seed).into_iter();
+    values.map(|value| bf16::from_f32(value.powi(3))).collect()
 }

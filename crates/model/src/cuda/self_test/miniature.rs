@@ -17,6 +17,8 @@ use crate::{Adapter, kernels::delta_net::DeltaHeads};
 
 /// Kernels write a matmul's input in slices of 256 columns, so this width needs two of them.
 const MAX_WIDTH: usize = 320;
+/// `sliced_matmul` needs this many inputs to add several slices, and to reuse its stages.
+const MAX_SLICED_HIDDEN_SIZE: usize = 1024;
 /// The sampling kernels have 1,024 threads, so each of them gets several tokens.
 const MAX_VOCABULARY: usize = 2304;
 /// The top-k kernels read 8,192 logits per round. This gives them two full rounds and a partial one.
@@ -48,6 +50,14 @@ impl Miniature {
     /// Creates a model with the head width and the kinds of layers of `real`.
     pub(super) fn like(real: &ModelConfig) -> Result<Self> {
         Self::random(shrunk(real))
+    }
+
+    /// Creates a model like that of [`Self::like`] for `sliced_matmul`.
+    pub(super) fn with_slices(real: &ModelConfig) -> Result<Self> {
+        Self::random(ModelConfig {
+            hidden_size: real.hidden_size.min(MAX_SLICED_HIDDEN_SIZE),
+            ..shrunk(real)
+        })
     }
 
     /// Creates a model like that of [`Self::like`] for the kernels of distillation.

@@ -90,7 +90,7 @@ fn run_self_test(
         info!("cuBLASLt isn't batch-invariant on this GPU, so sampling uses Tina's own matmul");
         gpu.use_sliced_matmul();
     }
-    let checks = pass_checks(gpu, &suites(config, options, coverage)?, options)?;
+    let checks = pass_checks(gpu, &suites(gpu, config, options, coverage)?, options)?;
     let seconds = started.elapsed().as_secs_f64();
     Ok(SelfTestReport { checks, seconds })
 }
@@ -101,9 +101,19 @@ struct Suite {
     checks: Vec<Check>,
 }
 
-fn suites(config: &ModelConfig, options: &LoadOptions, coverage: Coverage) -> Result<Vec<Suite>> {
+fn suites(
+    gpu: &Gpu,
+    config: &ModelConfig,
+    options: &LoadOptions,
+    coverage: Coverage,
+) -> Result<Vec<Suite>> {
+    let miniature = if gpu.uses_sliced_matmul() {
+        Miniature::with_slices(config)?
+    } else {
+        Miniature::like(config)?
+    };
     let mut common = Suite {
-        miniature: Miniature::like(config)?,
+        miniature,
         checks: checks::INFERENCE.to_vec(),
     };
     if options.train {
