@@ -15,7 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from builds import PROGRAMS
 from experiments import set_options
+from kernel_notes import kernel_notes
 from tables import Provenance, Result, Table, write
 
 LIMIT_SECONDS = 300
@@ -23,6 +25,14 @@ DEVICE = "cuda:0"
 STEP_LINE = re.compile(r"step +(\d+)/")
 
 Command = Sequence[str | Path]
+
+
+def environment(command: Command) -> dict[str, str]:
+    variables = {"PYTHONUNBUFFERED": "1", "TINA_PYTHON": sys.executable}
+    # With TINA_LOG, each line of Tina's logs names its module, which `kernel_notes` relies on.
+    if Path(command[0]).name in PROGRAMS:
+        variables["TINA_LOG"] = os.environ.get("TINA_LOG", "info")
+    return os.environ | variables
 
 
 class StageError(Exception):
@@ -106,7 +116,7 @@ class Stage:
             process = subprocess.Popen(
                 command,
                 cwd=self.folder,
-                env=os.environ | {"PYTHONUNBUFFERED": "1", "TINA_PYTHON": sys.executable} | (variables or {}),
+                env=environment(command) | (variables or {}),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -145,5 +155,7 @@ class Stage:
         """Stores a table, or replaces its earlier version. A stage with several tables names each one's subject."""
         name = "_".join(filter(None, [self.name, self.setup.shape, subject]))
         provenance = replace(self.setup.provenance, command=f"bench/gpu/run.py {self.name} --shape {self.setup.shape}")
+        logs = [*self.logs.rglob("*.log"), *self.folder.glob("runs/*/logs/*.log")]
+        table = replace(table, notes=[*table.notes, *kernel_notes(logs)])
         write(self.setup.out / "results" / f"{name}.json", Result(provenance, table))
         self.results[name] = table

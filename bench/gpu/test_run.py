@@ -76,3 +76,22 @@ def test_the_first_step_counts_only_as_start_up():
     steps = [race.Step(150, 30, 999), race.Step(159, 6, 1000), race.Step(170, 8, 3000)]
     [row] = race.step_table("batch", steps, 100, []).rows
     assert list(map(str, row)) == ["batch", "10.00", "7.00", "200", "40", "2"]
+
+
+def test_a_table_names_the_kernels_and_fallbacks_of_its_runs(setup):
+    stage = stages.Stage("tina-paper", setup)
+    run.prepare_folders(stage)
+    (stage.folder / "runs/race/logs").mkdir(parents=True)
+    (stage.folder / "runs/race/logs/learner.log").write_text(
+        'T  INFO tina_model::cuda::driver::dispatch: loading a model optional_kernels=""\n'
+        'T  INFO tina_model::cuda::driver::dispatch: loading a model optional_kernels="sliced,packed"\n'
+        "T  WARN tina_learner::run: the gradient is zero\n"
+    )
+    (stage.logs / "output.log").write_text("T  WARN tina_model::cuda::driver::dispatch: graph capture failed\n")
+
+    stage.save(race.sampling_table([], ["Its own."]))
+    assert load(setup.out / "results/tina-paper_tiny.json").table.notes == [
+        "Its own.",
+        "Tina ran as with `TINA_GPU=sliced,packed`.",
+        "Tina warned: graph capture failed",
+    ]

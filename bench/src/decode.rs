@@ -49,7 +49,6 @@ pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> 
         "decode_multiply_adds": decode * work.decode(),
         "peak_mib": peak_mib("self"),
         "numerics": model.decoder.numerics(),
-        "warning": model.decoder.device_warning(),
     }))
 }
 

@@ -25,12 +25,16 @@ mod turns;
 mod up;
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     process::ExitCode,
 };
 
 use clap::{Parser, Subcommand};
+use tracing_subscriber::{
+    filter::{LevelFilter, Targets},
+    prelude::*,
+};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -56,6 +60,7 @@ enum Command {
 
 fn main() -> ExitCode {
     tina_base::build::set_source_digest(env!("TINA_SOURCE_DIGEST"));
+    log_the_model_to_stderr();
     let done = match Cli::parse().command {
         Command::Cpu(args) => cpu::run(&args),
         Command::Side(side) => side::run(&side),
@@ -71,6 +76,18 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// The model's log says which kernels a GPU runs, and warns of each fallback.
+fn log_the_model_to_stderr() {
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(io::stderr)
+        .with_ansi(false);
+    let filter = Targets::new().with_target("tina_model::cuda", LevelFilter::INFO);
+    tracing_subscriber::registry()
+        .with(layer)
+        .with(filter)
+        .init();
 }
 
 fn built_file(path: &Path) -> Result<PathBuf> {

@@ -128,7 +128,7 @@ impl BenchModel {
             dtype: config.model.dtype,
             ..options
         };
-        let decoder = Decoder::load(&model.text.config, &*model.weights, &options)?;
+        let decoder = Decoder::load_verified(&model, &options)?;
         Ok(Self {
             decoder: Arc::new(decoder),
             grammars: Arc::new(GrammarCompiler::new(&model.text)),

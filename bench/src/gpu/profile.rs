@@ -65,7 +65,15 @@ pub(super) fn run(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> {
     let folder = tempfile::tempdir_in(cache)?;
     let traces = folder.path().join("traces");
     fs::create_dir(&traces)?;
-    let steps = train(bench, &cupti, folder.path(), &traces)?;
+    let steps = train(bench, &cupti, folder.path(), &traces);
+    // The logs say which kernels have run, or why the run has failed.
+    for log in fs::read_dir(folder.path().join("profile/logs"))
+        .into_iter()
+        .flatten()
+    {
+        io::copy(&mut fs::File::open(log?.path())?, &mut io::stderr())?;
+    }
+    let steps = steps?;
 
     for (table, row) in summary::summarize(&read_traces(&traces)?, &steps)? {
         report.add(table, row)?;
