@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tables import Cell
 
-KERNELS = re.compile(r'tina_model::\S+ loading a model optional_kernels="([^"]+)"')
+KERNELS = re.compile(r'tina_model::\S+ GPU kernels chosen switches="([^"]+)"')
 # Every fallback is a warning of the model's crate.
 WARNING = re.compile(r" WARN .*?tina_model::\S+ (.+)")
 

@@ -31,7 +31,7 @@ def environment(command: Command) -> dict[str, str]:
     variables = {"PYTHONUNBUFFERED": "1", "TINA_PYTHON": sys.executable}
     # With TINA_LOG, each line of Tina's logs names its module, which `kernel_notes` relies on.
     if Path(command[0]).name in PROGRAMS:
-        variables["TINA_LOG"] = os.environ.get("TINA_LOG", "info")
+        variables["TINA_LOG"] = os.environ.get("TINA_LOG", "info") + ",tina_model::cuda=info"
     return os.environ | variables
 
 

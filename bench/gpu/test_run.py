@@ -83,8 +83,8 @@ def test_a_table_names_the_kernels_and_fallbacks_of_its_runs(setup):
     run.prepare_folders(stage)
     (stage.folder / "runs/race/logs").mkdir(parents=True)
     (stage.folder / "runs/race/logs/learner.log").write_text(
-        'T  INFO tina_model::cuda::driver::dispatch: loading a model optional_kernels=""\n'
-        'T  INFO tina_model::cuda::driver::dispatch: loading a model optional_kernels="sliced,packed"\n'
+        'T  INFO tina_model::cuda::driver::dispatch: GPU kernels chosen switches=""\n'
+        'T  INFO tina_model::cuda::driver::dispatch: GPU kernels chosen switches="sliced,packed"\n'
         "T  WARN tina_learner::run: the gradient is zero\n"
     )
     (stage.logs / "output.log").write_text("T  WARN tina_model::cuda::driver::dispatch: graph capture failed\n")

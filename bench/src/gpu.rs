@@ -123,6 +123,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         args: &args,
         device,
     };
+    if let Device::Cuda(gpu) = &bench.device {
+        gpu.log_kernels()?;
+    }
     let mut report = GpuReport::open(&args.report);
     bench.run_part(name, &mut report)
 }

@@ -83,7 +83,9 @@ fn log_the_model_to_stderr() {
     let layer = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)
         .with_ansi(false);
-    let filter = Targets::new().with_target("tina_model::cuda", LevelFilter::INFO);
+    let filter = Targets::new()
+        .with_target("tina_model", LevelFilter::WARN)
+        .with_target("tina_model::cuda", LevelFilter::INFO);
     tracing_subscriber::registry()
         .with(layer)
         .with(filter)

@@ -103,7 +103,10 @@ pub(super) fn largest_in_self_test(bench: &Bench, dtype: &str, kernel: &str) -> 
     } else {
         format!("{kernel}\t")
     };
-    let launches = log.lines().filter(|line| line.starts_with(&name));
+    // The test of batch invariance comes before the first model, and checks only cuBLASLt.
+    let is_unchecked = |line: &&str| kernel != "cuBLASLt" && !line.starts_with("embedding");
+    let checked = log.lines().skip_while(is_unchecked);
+    let launches = checked.filter(|line| line.starts_with(&name));
     let sizes = launches.map(|line| line.split('\t').nth(4).unwrap().parse().unwrap());
     sizes.max().unwrap()
 }

@@ -132,7 +132,11 @@ impl Decoder {
         let config = &model.text.config;
         let is_compared = match &options.device {
             Device::Cpu => false,
-            Device::Cuda(gpu) => cuda::pass_self_test(gpu, config, options, coverage)?,
+            Device::Cuda(gpu) => {
+                let is_tested = cuda::pass_self_test(gpu, config, options, coverage)?;
+                gpu.log_kernels()?;
+                is_tested
+            }
             Device::Torch(hardware) => {
                 let can_compare = *hardware != Hardware::Cpu && config.transformers.is_none();
                 can_compare && cuda::GpuSwitches::from_environment()?.self_test

@@ -112,7 +112,7 @@ class Attention:
             [1, KV_HEADS, SPLITS],
             128,
             [qkv, self.rope_struct(saved_kv=0), self.cache_struct(row), partials, 1],
-            shared_bytes=2 * (256 + 16) * HEAD_DIM + 512,
+            shared_bytes=2 * (4 * 3 * 16 * 64 + 16 * HEAD_DIM) + 512,
         )
 
         output = gpu.allocate(2 * HIDDEN)
@@ -139,7 +139,7 @@ class Attention:
         spans = [0, PROMPT, PROMPT, POSITIONS - PROMPT]
         key_tile = gpu.upload([0, TILE, *spans], np.int32)
         query_tile = gpu.upload([POSITIONS - TILE, TILE, *spans], np.int32)
-        dq, dk, dv = (gpu.upload(np.zeros(self.q.shape, np.float32)) for _ in range(3))
+        dq, dk, dv = (gpu.upload(np.zeros(self.q.shape, np.uint16)) for _ in range(3))
         gpu.launch("attention_backward_dkv_128", [1], 256, [arguments, key_tile, dk, dv])
         gpu.launch("attention_backward_dq_128", [1], 256, [arguments, query_tile, dq])
 
@@ -148,7 +148,7 @@ class Attention:
         check("dV", self.first_head(dv)[:TILE], weights[:, :TILE].T @ d_output, BF16_TOLERANCE)
 
     def first_head(self, gradient: int) -> np.ndarray:
-        return self.gpu.download(gradient, self.q.shape, np.float32)[:, 0]
+        return from_bf16(self.gpu.download(gradient, self.q.shape, np.uint16)[:, 0])
 
 
 def truncated_softmax(logits: np.ndarray, top_p: float, top_k: int) -> np.ndarray:

@@ -221,8 +221,8 @@ fn run_self_test(gpu: &Gpu, config: &ModelConfig, options: &LoadOptions) -> (Sta
     }
 }
 
-/// Returns the models whose kernels are tested. The self-test shrinks them, so only their kinds of
-/// layers and their heads matter.
+/// Returns the models whose kernels are tested. The self-test keeps their kinds of layers and their
+/// heads, and uses their sizes only for cuBLASLt's batch invariance.
 fn models(args: &Args) -> Result<Vec<ModelConfig>, Failure> {
     if let Some(source) = &args.model {
         return Ok(vec![

@@ -31,7 +31,6 @@ pub(crate) fn load(
 ) -> Result<Box<dyn Backend>> {
     config.check_native()?;
     memory::check_fits(gpu, config, options.dtype)?;
-    gpu.log_kernels();
     Ok(Box::new(
         Loader::new(config, weights, options).cuda_model(gpu)?,
     ))

@@ -175,13 +175,24 @@ impl Gpu {
         names
     }
 
-    /// `bench/gpu` labels its results with this field.
-    pub(crate) fn log_kernels(&self) {
+    /// Logs the words of `TINA_GPU` that describe this GPU now, with which `bench/gpu` labels its results.
+    ///
+    /// # Errors
+    /// Fails if `TINA_GPU` is invalid.
+    pub fn log_kernels(&self) -> Result<()> {
+        let switches = GpuSwitches::from_environment()?;
         let mut words = self.optional_kernels();
-        if !self.uses_graphs() {
-            words.push("no-graphs");
+        for (word, is_default) in [
+            ("ptx", switches.machine_code),
+            ("no-graphs", self.uses_graphs()),
+            ("no-self-test", switches.self_test),
+        ] {
+            if !is_default {
+                words.push(word);
+            }
         }
-        tracing::info!(optional_kernels = words.join(","), "loading a model");
+        tracing::info!(switches = words.join(","), "GPU kernels chosen");
+        Ok(())
     }
 
     pub fn uses_graphs(&self) -> bool {

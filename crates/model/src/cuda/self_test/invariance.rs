@@ -21,6 +21,10 @@ use crate::{
 const ROW_COUNTS: [usize; 7] = [1, 4, 16, 32, 64, 128, 272];
 /// This is a pass with the most slots that a worker can have, and a chunk of prefill.
 const MAX_ROWS: usize = 4608;
+/// This limits the rows of the LM head, which gets only those that need logits.
+const MAX_OUTPUT_BYTES: usize = 512 << 20;
+/// Four of these bytes are an f32 of 6e-10. It survives only if it is added after the dot product.
+const RESIDUAL_BYTE: u8 = 0x30;
 /// A model can get any adapter later, so the paper's rank on all modules stands for them.
 const RANK: usize = 32;
 
@@ -75,7 +79,8 @@ fn one_row(inputs: usize, lora_cols: usize, outputs: usize, out: OutputMode) -> 
 fn row_counts(matmuls: &mut Matmuls, shape: MatmulShape) -> Result<Vec<usize>> {
     let mut counts = Vec::new();
     let mut algorithms = Vec::new();
-    let others = (1..=MAX_ROWS).filter(|rows| padded(*rows) == *rows);
+    let max_rows = MAX_ROWS.min(MAX_OUTPUT_BYTES / (shape.out_features * shape.out.size()));
+    let others = (1..=max_rows).filter(|rows| padded(*rows) == *rows);
     for rows in ROW_COUNTS.into_iter().chain(others) {
         let algorithm = matmuls.preferred_algorithm(MatmulShape { rows, ..shape })?;
         if counts.len() < ROW_COUNTS.len() || !algorithms.contains(&algorithm) {
@@ -93,7 +98,12 @@ fn has_equal_bits(gpu: &Gpu, matmuls: &mut Matmuls, shape: MatmulShape) -> Resul
     let mut expected = None;
     for rows in row_counts(matmuls, shape)? {
         let x = operands.x(gpu, rows)?;
-        let y = Buffer::<u8>::zeros(gpu, rows * row_bytes)?;
+        let y = match shape.out {
+            OutputMode::AccumulateF32 => {
+                Buffer::from_slice(gpu, &vec![RESIDUAL_BYTE; rows * row_bytes])?
+            }
+            _ => Buffer::new(gpu, rows * row_bytes)?,
+        };
         let at = MatmulOperands::new(operands.w.at(0), x.at(0), y.at(0));
         matmuls.run(gpu, MatmulShape { rows, ..shape }, at)?;
 
