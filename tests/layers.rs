@@ -25,12 +25,12 @@ const LAYERS: [(Layer, &str); 5] = [
     (Layer::Base, "base config-schema"),
     (
         Layer::Library,
-        "chat config data detect exploration grammar http-client kernels metrics model model-files net \
+        "chat config data detect grammar http-client kernels metrics model model-files net \
          prepare proto remote-store reply results reward run run-store scoring torch trackers verifier",
     ),
     (
         Layer::Core,
-        "coordinator environment records scheduler rollout-worker sampler learner trainer",
+        "batch coordinator environment records scheduler rollout-worker sampler learner trainer",
     ),
     (
         Layer::Frontend,

@@ -50,12 +50,13 @@ END_TO_END_TESTS = {
     "runs::earlier_releases::": "crates/config/* crates/data/* crates/run/*",
     "runs::early_stopping::": "crates/scheduler/src/stop_policy/*",
     "runs::fork::": "crates/prepare/*",
+    "runs::replay::": "crates/batch/* crates/config/src/sections.rs learner/src/replay.rs",
     "runs::remote_store::": "crates/run-store/*",
     "security::": "crates/net/*",
     "tinker::": "crates/tinker/*",
-    "training::exploration::": "crates/exploration/*",
+    "training::exploration::": "crates/batch/*",
     "training::reasoning::": "crates/chat/* crates/reply/*",
-    "training::remote_teacher::": "crates/http-client/src/openai* crates/serve/*logprobs* learner/src/teacher*",
+    "training::remote_teacher::": "crates/http-client/src/openai* crates/serve/*logprobs* learner/src/algorithm/teacher*",
     "trl_replay::": "crates/trainer/*",
 }
 

@@ -212,7 +212,7 @@ async fn learner(coordinator: &ClientOptions, process: &str) -> Result<(Vec<Mark
                 .await;
             }
             C::Stop(_) => return Ok((marks, peak)),
-            C::SendAdapter(_) => {}
+            C::SendAdapter(_) | C::RestoreAdapter(_) => {}
         }
     }
     Err("the learner lost its connection to the coordinator".into())

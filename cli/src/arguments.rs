@@ -65,9 +65,10 @@ pub(crate) fn whole_run() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// Says which step an adapter's name stands for, and returns its folder. The base model has none.
-pub(crate) fn adapter_folder(run: &Run, name: AdapterName) -> Result<Option<PathBuf>, Failure> {
-    let adapter = run.select_adapter(&name.to_string(), &print_note)?;
+/// Says which step an adapter's name stands for, gives the run that adapter's context, and returns its
+/// folder. The base model has none.
+pub(crate) fn use_adapter(run: &mut Run, name: AdapterName) -> Result<Option<PathBuf>, Failure> {
+    let adapter = run.use_adapter(&name.to_string(), &print_note)?;
     Ok(adapter.map(|adapter| adapter.folder))
 }
 

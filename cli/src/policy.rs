@@ -220,9 +220,9 @@ impl Policy {
         let mut config = None;
         let (text, decoder, adapter) = match &args.subject(run)? {
             Subject::Run(reference) => {
-                let run = open_run(&reference.path, named)?;
-                let folder = arguments::adapter_folder(
-                    &run,
+                let mut run = open_run(&reference.path, named)?;
+                let folder = arguments::use_adapter(
+                    &mut run,
                     reference.adapter.unwrap_or(AdapterName::DEFAULT),
                 )?;
                 let lora = folder.as_deref().map(AdapterFolder::open).transpose()?;

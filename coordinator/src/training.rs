@@ -15,7 +15,7 @@ use tina_prepare::{
     EarlierStart, Inputs, RunHistory, StartOptions, describe_data, earlier_steps,
     fork::Parent,
     inherited_overlap,
-    initial_policy::{InitialAdapter, InitialPolicy, PassRates, are_inherited},
+    initial_policy::{InitialAdapter, InitialPolicy, PassRates, are_inherited, are_outdated},
     settle_steps, sft_examples,
 };
 use tina_run::{
@@ -91,6 +91,9 @@ async fn train(
     let measured = within_limit(&options.config, started, filtering).await?;
     let inherited = settle_data(&earlier, &mut inputs, note)?;
     let fingerprint = options.fingerprint(&earlier, &inputs.config);
+    if measured.replace_earlier {
+        journal::switch_dataset(&folder.journal(), &fingerprint, &inputs.data.digest())?;
+    }
     if let Some(caller) = &caller {
         follow_caller(caller, &mut inputs.data, &folder, &fingerprint, note)?;
     }
@@ -186,8 +189,8 @@ async fn within_limit(
     }
 }
 
-/// Applies `data.pass_rate`, if it is set. A resumed run keeps its rates, and so does a fork unless it
-/// has invalidated them.
+/// Applies `data.pass_rate`, if it is set. A resumed run or a fork keeps its rates, unless it has
+/// invalidated them.
 async fn filter_examples(
     options: &StartOptions,
     earlier: &EarlierStart,
@@ -236,8 +239,18 @@ async fn filter_examples(
         }
     }
 
+    let replace_earlier = options.resume && are_outdated(policy, inputs, earlier)?;
+    if replace_earlier {
+        let note = "data.pass_rate: the reward has changed, so the examples are chosen again";
+        let _ = events.send(RunEvent::Note(note.to_owned()));
+        policy.earlier_run = None;
+    }
+
     let measuring = pass_rates::measure(policy, &inputs.data, options.launch, events, shutdown);
-    let measured = measuring.await?;
+    let measured = PassRates {
+        replace_earlier,
+        ..measuring.await?
+    };
     inputs.data.keep_pass_rates(&measured.rates, range)?;
     if let Some(address) = measured.workers_address {
         inputs.config.cluster.listen = address.to_string();

@@ -13,7 +13,9 @@ use tina_net::{
 use tina_trainer::{OptimizerStateError, TrainError};
 use tokio::task::JoinError;
 
-use crate::{checkpoint::CheckpointError, sampler_check::WrongSampler, teacher::UnfitTeacher};
+use crate::{
+    algorithm::teacher::UnfitTeacher, checkpoint::CheckpointError, sampler_check::WrongSampler,
+};
 
 impl From<TrainError> for LearnerError {
     fn from(error: TrainError) -> Self {
@@ -53,6 +55,15 @@ pub enum LearnerError {
         folder: PathBuf,
         source: Box<ModelError>,
     },
+    #[error("teacher.adapter: {0}")]
+    TeacherProvenance(#[source] tina_run::provenance::ProvenanceError),
+    #[error(
+        "replaying step {step} gave another adapter than the journal has, although the build, the numerics \
+         and the micro-batches are those of the record. So an input has changed, the hardware is faulty, or \
+         Tina has a bug. No adapter was replaced. Restore the run's checkpoints, or start a new run with \
+         lora.init_from set to one of its adapters"
+    )]
+    ReplayDiffers { step: u64 },
     #[error(
         "{key} has other weights than the teacher that the run began with. Restore them, or continue with the \
          new teacher in a fork (--from)"

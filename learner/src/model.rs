@@ -6,16 +6,17 @@ use std::{
 };
 
 use tina_base::device::DeviceName;
+use tina_config::RunConfig;
 use tina_grammar::GrammarCompiler;
 use tina_model::{Decoder, Device};
 use tina_trainer::{SequenceLimits, TrainerOptions, memory::default_limit, ranks::SharedRanks};
 use tracing::info;
 
 use crate::{
+    algorithm::teacher::Teacher,
     error::{Incompatibility, LearnerError},
     ranks::{ConnectedRanks, RankIdentity},
     settings::Settings,
-    teacher::Teacher,
 };
 
 /// A run's loaded model and settings. Each data-parallel rank of the learner has its own copy.
@@ -66,6 +67,33 @@ impl LearnerModel {
             ranks: None,
             teacher: None,
         })
+    }
+
+    /// Loads the teacher, if the settings have one.
+    pub(crate) fn load_teacher(&mut self) -> Result<(), LearnerError> {
+        if let Some(settings) = &self.settings.train.teacher {
+            let teacher = Teacher::load(settings, self, self.decoder.device().name())?;
+            self.teacher = Some(Arc::new(teacher));
+        }
+        Ok(())
+    }
+
+    /// Loads the model and the teacher again, with the context of an earlier step's `config`. The other
+    /// ranks keep the run's context, so the result computes all micro-batches itself.
+    pub(crate) fn with_context_of(&self, config: &RunConfig) -> Result<Self, LearnerError> {
+        let mut settings = self.settings.clone();
+        settings.longer_context = config.model.longer_context();
+        let mut shape = tina_model::open_text(&settings.source)?.config;
+        shape.extend_context(settings.longer_context)?;
+
+        let longest = settings.max_prompt_tokens + config.max_completion_tokens() as usize;
+        settings.max_sequence_tokens = longest.min(shape.max_positions);
+        settings.batch_sizes = config.batch_sizes(settings.max_sequence_tokens);
+        let mut model = Self::load(settings, self.decoder.device().name())?;
+        if config.has_teacher() {
+            model.load_teacher()?;
+        }
+        Ok(model)
     }
 
     /// Returns the limits against which incoming sequences are validated.

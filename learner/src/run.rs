@@ -1,5 +1,5 @@
 //! Starts and resumes the training state of a run, which wraps a [`Trainer`]. The training steps
-//! are in [`crate::step`], `saving` takes its checkpoints, and `sharing` serves a colocated worker.
+//! are in [`crate::algorithm`], `saving` takes its checkpoints, and `sharing` serves a colocated worker.
 
 mod saving;
 mod sharing;
@@ -15,11 +15,12 @@ use tina_trainer::{
 use tracing::info;
 
 use crate::{
+    algorithm::reference::ReferenceAdapter,
     checkpoint::{Checkpoint, CheckpointStore},
     error::{Incompatibility, LearnerError},
     host,
     model::LearnerModel,
-    reference::ReferenceAdapter,
+    replay::ReplayState,
     sampler_check::SamplerCheck,
     seed,
 };
@@ -46,14 +47,15 @@ pub struct LearnerRun {
     pub(crate) sampler_check: SamplerCheck,
     pub(crate) checkpoints: CheckpointStore,
     /// Why the run was opened at an earlier step than that of its newest checkpoint, if it was.
-    fallback: String,
+    pub(crate) fallback: String,
     /// The newest policy version whose checkpoint is on disk, or is being written.
     saved: Option<PolicyVersion>,
     /// When the last checkpoint was taken, or else when the run was opened.
     saved_at: Instant,
     /// The journal's newest step when the run was opened. A replay keeps the checkpoints up to it,
     /// because they may only have been unreadable for a moment.
-    recorded_step: u64,
+    pub(crate) recorded_step: u64,
+    pub(crate) replay: ReplayState,
     /// Whether the initial adapter was made again, and the coordinator has yet to accept it.
     pub(crate) is_unconfirmed: bool,
     /// How long the last checkpoint took, for the metrics of the next step.
@@ -211,6 +213,7 @@ impl LearnerRun {
             saved: None,
             saved_at: Instant::now(),
             recorded_step: 0,
+            replay: ReplayState::default(),
             is_unconfirmed: false,
             seconds_checkpoint: None,
         };

@@ -48,8 +48,9 @@ use tokio::time::timeout;
 use tonic::{Code, Status, transport::Channel};
 use tracing::{info, warn};
 
-use self::publish::Publisher;
+use self::publish::{FetchedAdapter, Publisher, fetch_adapter};
 use crate::{
+    algorithm::teacher::Teacher,
     batch::{Batch, BatchAssembler},
     checkpoint::CheckpointStore,
     error::{End, LearnerError},
@@ -59,7 +60,6 @@ use crate::{
     replay::RecordedSettings,
     run::LearnerRun,
     settings::{Settings, TrainSettings},
-    teacher::Teacher,
 };
 
 #[derive(Clone, Debug)]
@@ -131,6 +131,7 @@ pub async fn run(
         activity: Activity::Starting,
         batch: None,
         replay: None,
+        fetching: None,
         rejections: 0,
     };
 
@@ -180,6 +181,8 @@ struct Learner {
     batch: Option<BatchAssembler>,
     /// The settings of that batch's step, if it is a recorded one.
     replay: Option<RecordedSettings>,
+    /// The download of the recorded adapter, after a replay has given another one.
+    fetching: Option<BoxFuture<'static, Result<FetchedAdapter, End>>>,
     /// How often in a row the coordinator has answered that the run has another learner.
     rejections: u32,
 }
@@ -359,12 +362,9 @@ impl Learner {
 
         match command {
             Command::BeginStep(begin) if !begin.replay_config.is_empty() => {
-                let config = RunConfig::from_toml(&begin.replay_config);
-                self.replay = Some(RecordedSettings {
-                    config: config.map_err(LearnerError::from)?,
-                    probe: begin.replay_probe_tokens.clone(),
-                });
-                self.batch = Some(run.begin_replay(begin));
+                let recorded = RecordedSettings::from_message(&begin)?;
+                self.batch = Some(run.begin_replay(begin, &recorded.config));
+                self.replay = Some(recorded);
             }
             Command::BeginStep(begin) => {
                 self.replay = None;
@@ -404,6 +404,10 @@ impl Learner {
                     threads::spawn(send_adapter(self.links.clone(), order.gpu_links, bytes));
                 }
             }
+            Command::RestoreAdapter(order) => {
+                let version = order.version.unwrap_or_default();
+                self.fetching = Some(fetch_adapter(session.adapters(), version).boxed());
+            }
             _ => return Err(End::lost("received an unexpected command")),
         }
         Ok(())
@@ -427,6 +431,15 @@ impl Learner {
                     None => run.step(&batch, &progress),
                 });
                 (Some(run), result.map(Message::StepResult))
+            })
+        });
+    }
+
+    fn restore(&mut self, adapter: FetchedAdapter) {
+        self.task = self.run.take().map(|mut run| {
+            run_blocking(move || {
+                let restored = run.restore_adapter(adapter.version, adapter.weights);
+                with_ready_message(restored.map(|()| run))
             })
         });
     }
@@ -514,10 +527,7 @@ fn load_model(
     if let Some(ranks) = ranks {
         model.share_with(ranks);
     }
-    if let Some(teacher_settings) = &model.settings.train.teacher {
-        let teacher = Teacher::load(teacher_settings, &model, model.decoder.device().name())?;
-        model.teacher = Some(Arc::new(teacher));
-    }
+    model.load_teacher()?;
     Ok(model)
 }
 
@@ -576,6 +586,7 @@ impl Role for Learner {
         let mut heartbeats = session::heartbeats(first.heartbeat_ms);
         let mut welcome = Some(first);
         self.batch = None;
+        self.fetching = None;
 
         let mut publishing = None;
         loop {
@@ -625,6 +636,10 @@ impl Role for Learner {
                 Some(published) = OptionFuture::from(publishing.as_mut()) => {
                     publishing = None;
                     session.send(self.publisher.finish(published?)).await?;
+                }
+                Some(fetched) = OptionFuture::from(self.fetching.as_mut()) => {
+                    self.fetching = None;
+                    self.restore(fetched?);
                 }
                 command = session.next(), if !self.is_checkpoint_due => {
                     self.command(session, command?).await?;

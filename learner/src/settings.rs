@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use tina_config::{
-    AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, PromptPrefixes,
-    Reload, RewardAggregation, RunConfig, StageSchedule,
+    AdapterTransport, Advantage, AlgorithmSection, LearnerSection, OptimizerName, Reload,
+    RewardAggregation, RunConfig, StageSchedule,
 };
 use tina_model::{BackendNeeds, BatchSizes, Dtype, LongerContext, LoraConfig, ModelSource};
 use tina_proto::v1::{RunSpec, TeacherIdentity};
@@ -14,9 +14,11 @@ use tina_trainer::{
 };
 
 use crate::{
+    algorithm::{
+        schedule,
+        teacher::{EndTokens, TeacherSettings},
+    },
     error::LearnerError,
-    schedule,
-    teacher::{EndTokens, TeacherSettings},
 };
 
 /// The minimum number of SFT steps between checkpoints. Repeating these steps after a crash costs
@@ -126,10 +128,6 @@ impl Settings {
         let end_token = config.sampling.end_token.clone();
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
-            teacher.prefixes = PromptPrefixes {
-                policy: spec.policy_beginning.clone(),
-                teacher: spec.teacher_beginning.clone(),
-            };
             teacher.identity = spec.teacher.clone().unwrap_or_default();
             if let (Some(student), Some(proof)) = (&end_token, &teacher.identity.proof) {
                 teacher.end_tokens = EndTokens::new(student, &proof.end_tokens);
@@ -205,7 +203,6 @@ impl TrainSettings {
             sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
-                prefixes: PromptPrefixes::default(),
                 identity: TeacherIdentity::default(),
                 end_tokens: None,
             }),

@@ -249,6 +249,15 @@ fn a_run_that_is_moved_while_it_trains_ends_and_its_adapters_stay_its_own() {
         "export r --adapter 99 --out out",
         "is from another run",
     );
+
+    bench.copy("runs/moved/adapters/latest/.", "runs/r/adapters/latest/");
+    assert_refused(
+        &bench,
+        "export r@latest --out out",
+        "`tina up --resume` restores",
+    );
+    succeed(&bench, "up runs/r/config.toml --resume");
+    succeed(&bench, "export r@latest --out out");
 }
 
 #[test]
@@ -271,7 +280,7 @@ fn cached_results_are_not_reused_for_other_weights() {
 }
 
 #[test]
-fn an_edited_reward_gets_new_pass_rates_except_in_a_resumed_run() {
+fn an_edited_reward_gets_new_pass_rates_in_a_resumed_run_as_in_a_new_one() {
     let bench = Bench::new();
     let write_reward = |letter: char| {
         let program = format!(
@@ -297,9 +306,15 @@ fn an_edited_reward_gets_new_pass_rates_except_in_a_resumed_run() {
     write_reward('a');
     let kept = up("first", "--stop-after 1");
     write_reward('e');
-    assert_eq!((up("first", "--resume"), measurements()), (kept, 1));
-    up("second", "--stop-after 1");
+    let chosen_again = up("first", "--resume");
+    assert_ne!(chosen_again, kept);
+    assert_eq!(up("second", "--stop-after 1"), chosen_again);
     assert_eq!(measurements(), 2);
+
+    // The run's own copy has been replaced too.
+    fs::remove_dir_all(bench.path("runs/pass-rates")).unwrap();
+    assert_eq!(up("first", "--resume"), chosen_again);
+    assert!(!bench.path("runs/pass-rates").exists());
 }
 
 #[test]

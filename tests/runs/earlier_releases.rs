@@ -752,19 +752,19 @@ fn a_resumed_run_keeps_the_checkpoint_interval_that_was_its_default() {
 }
 
 #[test]
-fn a_resumed_run_of_an_earlier_release_names_the_overrides_that_it_drops() {
+fn a_resumed_run_of_an_earlier_release_keeps_its_overrides_or_names_them() {
     let stored = Stored::of("1c886022");
     let file = stored.0.path().join("runs/ended/config.toml");
     let mut config: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
     config["learner"]["checkpoint_every"] = 3.into();
     config["learner"]["schedule_steps"] = 100.into();
-    fs::write(file, config.to_string()).unwrap();
+    config["learner"]["rank_timeout_s"] = 7.0.into();
+    fs::write(&file, config.to_string()).unwrap();
 
     let printed = stored.run(&["up", "run.toml", "--resume"]);
-    for words in [
-        "learner.checkpoint_every = 3",
-        "learner.schedule_steps = 100",
-    ] {
-        assert!(printed.contains(words), "{printed}");
+    assert!(printed.contains("learner.rank_timeout_s = 7"), "{printed}");
+    let kept = fs::read_to_string(file).unwrap();
+    for line in ["checkpoint_every = 3", "schedule_steps = 100"] {
+        assert!(kept.contains(line), "{kept}");
     }
 }

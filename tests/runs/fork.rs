@@ -152,7 +152,7 @@ fn keys_that_are_removed_from_the_file_are_not_inherited_and_corrections_are() {
     train(
         &bench,
         "a",
-        "--set sampling.top_k=50 --set run.max_hours=5 --set run.keep_last=5",
+        "--set sampling.top_k=50 --set run.max_hours=5 --set run.keep_last=5 --set run.threads=1",
     );
     fs::write(bench.path("runs/a/corrections.jsonl"), "{}\n").unwrap();
 
@@ -164,16 +164,15 @@ fn keys_that_are_removed_from_the_file_are_not_inherited_and_corrections_are() {
     fs::write(bench.path("run.toml"), mixed).unwrap();
     let ended = up(&bench, "b", "--from a@3");
     ended.summary();
-    let not_inherited = "if you want them: run.keep_last = 5\n";
+    let not_inherited = "if you want them: run.threads = 1\n";
     for words in [not_inherited, "the run keeps run.max_hours = 5.0;"] {
         assert!(ended.stdout.contains(words), "{}", ended.stdout);
     }
 
     let stored = fs::read_to_string(bench.path("runs/b/config.toml")).unwrap();
-    assert!(
-        stored.contains("stop = []") && stored.contains("top_k = 50"),
-        "{stored}"
-    );
+    for line in ["stop = []", "top_k = 50", "keep_last = 5"] {
+        assert!(stored.contains(line), "{stored}");
+    }
     assert!(bench.path("runs/b/corrections.jsonl").exists());
 }
 

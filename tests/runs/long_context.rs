@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 use tina_model::{ModelSource, open_text};
 
-use crate::fixtures::{Bench, Ended};
+use crate::fixtures::{Bench, Ended, Server};
 
 const SMALL: &str = "--set run.steps=2 --set algorithm.prompts_per_step=2 \
     --set algorithm.completions_per_prompt=4 --set sampling.max_tokens=16 --set cluster.dashboard_port=0";
@@ -73,7 +73,7 @@ fn the_setting_trains_and_exports_as_a_model_with_yarn_in_its_config_does() {
 }
 
 #[test]
-fn a_run_is_forked_to_a_longer_context_from_a_checkpoint() {
+fn a_run_is_forked_to_a_longer_context_from_any_step() {
     let bench = Bench::new();
     up(&bench, "a", "--set learner.checkpoint_every=100").summary();
 
@@ -82,9 +82,9 @@ fn a_run_is_forked_to_a_longer_context_from_a_checkpoint() {
     assert_refused(&ended, "raise model.context_length");
     let ended = up(&bench, "a", &format!("--resume {LONGER}"));
     assert_refused(&ended, "model.context_length: was unset, is 1024");
-    // Step 1 would be replayed with another RoPE than it was trained with.
-    let ended = up(&bench, "b", &format!("--from a@1 {more} {LONGER}"));
-    assert_refused(&ended, "needs the model.context_length");
+    // Step 1 has no checkpoint, and is replayed with the RoPE that it was trained with.
+    up(&bench, "early", &format!("--from a@1 {more} {LONGER}")).summary();
+    assert_eq!(bench.steps("early")[0].version, bench.steps("a")[0].version);
 
     up(&bench, "same", "--from a@1 --set model.context_length=256").summary();
     assert!(bench.final_adapter("same") == bench.final_adapter("a"));
@@ -110,4 +110,116 @@ fn an_edited_config_json_is_named_and_the_remedy_works() {
     fs::write(bench.path("model/config.json"), original).unwrap();
     let (_, remedy) = ended.stderr.split_once("fork the run with ").unwrap();
     up(&bench, "b", &format!("{fork} {remedy}")).summary();
+}
+
+/// Trains `a` for two steps, and its fork `b` for a third one with a longer context.
+fn forked_to_longer_context(options: &str) -> Bench {
+    let bench = Bench::new();
+    up(&bench, "a", &format!("--set run.keep_every=1 {options}")).summary();
+    up(&bench, "b", &format!("--from a --set run.steps=3 {LONGER}")).summary();
+    bench
+}
+
+#[test]
+fn a_replay_gives_each_step_the_rope_that_it_was_trained_with() {
+    let with_frozen_models = "--set algorithm.kl_beta=0.1 --set teacher.system_prompt={answer} \
+                              --set learner.max_policy_change=0.05";
+    let bench = forked_to_longer_context(with_frozen_models);
+    let trained = bench.final_adapter("b");
+    for folder in ["checkpoints", "adapters"] {
+        fs::remove_dir_all(bench.path("runs/b").join(folder)).unwrap();
+    }
+    let resumed = "--resume --set run.steps=3 --set learner.ranks=2";
+    up(&bench, "b", resumed).summary();
+    assert!(bench.final_adapter("b") == trained);
+}
+
+#[test]
+fn an_inherited_adapter_keeps_its_rope_in_every_command() {
+    let bench = forked_to_longer_context("");
+    bench.copy("runs/b/adapters/000002", "copy");
+    let context = |input: &str| {
+        let ended = run(&bench, &format!("export {input} --out out-{input}"));
+        assert_eq!(ended.status, Some(0), "{}", ended.stderr);
+        let exported = open_text(&ModelSource::Folder(bench.path(&format!("out-{input}"))));
+        exported.unwrap().config.max_positions
+    };
+    assert_eq!(["b@2", "copy", "b@3"].map(context), [256, 256, 1024]);
+
+    let sample = |policy: &str| {
+        let line = format!("sample {policy} --temperature 1 --seed 1 --max-tokens 64 hello");
+        let ended = run(&bench, &line);
+        assert_eq!(ended.status, Some(0), "{}", ended.stderr);
+        ended.stdout
+    };
+    assert_eq!(sample("b@2"), sample("a@2"));
+
+    let logprobs = |served: &str| {
+        let request = json!({"model": "step-2", "prompt": "say 3 and more", "max_tokens": 4, "temperature": 0, "echo": true, "logprobs": 1});
+        let answer = Server::start(&bench, &["serve", served]).post("/v1/completions", &request);
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        answer.json()["choices"][0]["logprobs"].clone()
+    };
+    assert_eq!(logprobs("runs/b"), logprobs("runs/a"));
+
+    let ended = run(&bench, "eval b --adapter 2 --out evaluated");
+    assert_eq!(ended.status, Some(0), "{}", ended.stderr);
+    assert!(!ended.stdout.contains("RoPE"), "{}", ended.stdout);
+    let ended = run(&bench, "eval b --adapter 2 --adapter 3");
+    assert_refused(&ended, "evaluate them separately");
+}
+
+#[test]
+fn a_teacher_s_adapter_runs_on_the_model_that_it_was_trained_on() {
+    let bench = Bench::new();
+    up(&bench, "long", LONGER).summary();
+    up(&bench, "plain", "").summary();
+    for (teacher, of_student) in [("long", ""), ("plain", LONGER)] {
+        let export = format!("export {teacher}@latest --out merged --overwrite --dtype f32");
+        assert_eq!(run(&bench, &export).status, Some(0));
+        let first_kl = |key: &str| {
+            let options = format!("--overwrite --stop-after 1 --set {key}");
+            up(&bench, "student", &options).summary();
+            let first = bench.steps("student").swap_remove(0);
+            first.learner.unwrap().teacher_kl()
+        };
+        let of_adapter = first_kl(&format!(
+            "teacher.adapter=runs/{teacher}@latest {of_student}"
+        ));
+        if of_student.is_empty() {
+            let of_export = first_kl("teacher.source=merged");
+            assert!(
+                (of_adapter / of_export - 1.0).abs() < 1e-3,
+                "{of_adapter} {of_export}"
+            );
+        } else {
+            // A teacher without an adapter gets the student's context, and is another model then.
+            let of_export = first_kl(&format!("teacher.source=merged {of_student}"));
+            assert!(
+                (of_adapter / of_export - 1.0).abs() > 1e-2,
+                "{of_adapter} {of_export}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_run_gets_the_context_of_its_initial_adapter_unless_it_names_another() {
+    let bench = Bench::new();
+    up(&bench, "long", LONGER).summary();
+    let from_long = "--set lora.init_from=runs/long@latest";
+    up(&bench, "derived", from_long).summary();
+    up(&bench, "named", &format!("{from_long} {LONGER}")).summary();
+    up(&bench, "fork", "--from derived@1").summary();
+    for name in ["derived", "fork"] {
+        assert!(bench.final_adapter(name) == bench.final_adapter("named"));
+    }
+
+    let other = format!("{from_long} --set model.context_length=512");
+    up(&bench, "other", &other).summary();
+    let said = fs::read_to_string(bench.path("runs/other/warnings.txt")).unwrap();
+    assert!(
+        said.contains("trained with model.context_length = 1024"),
+        "{said}"
+    );
 }

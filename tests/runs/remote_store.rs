@@ -131,3 +131,33 @@ fn slow_workers_elsewhere_fetch_adapters_from_the_store_while_it_is_there() {
     );
     assert_eq!(worker.exit_status(), Some(0));
 }
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_coordinator_that_another_one_has_displaced_resumes_from_that_one_s_steps() {
+    let bench = Bench::new();
+    let server = S3::start(&bench.path("s3"));
+    let url = format!("http://{}", server.address());
+    let start = |machine: &str, more: &[&str]| {
+        let dir = format!("run.dir={machine}");
+        let options = [&STORE[..], &["--resume-or-start", "--set", &dir], more].concat();
+        bench.up_with("r", &options, &S3::environment(&url))
+    };
+
+    let mut first = start("first", &ENDLESS);
+    first.wait("a snapshot", |_| {
+        bench.path("s3/runs/all/r/run.json").exists()
+    });
+    let mut second = start("second", &ENDLESS);
+    let displaced = first.finish().stderr;
+    let advice = "--resume continues from the snapshot with more steps";
+    assert!(displaced.contains(advice), "{displaced}");
+
+    second.wait_for_step(bench.steps_done("first/r") + 1);
+    bench.run(&["control", "stop", "second/r"]);
+    second.finish().summary_of_stopped();
+    let steps = bench.steps_done("second/r") + 1;
+    let resumed = start("first", &[&format!("--set=run.steps={steps}")]);
+    assert_eq!(resumed.finish().summary()["steps"], steps);
+    assert!(bench.path("first/r.older-1/run.db").is_file());
+}

@@ -364,3 +364,46 @@ fn slow_a_student_keeps_the_teacher_that_latest_was_at_its_start() {
     let is_same = ["r", "resumed", "later"].map(|name| bench.final_adapter(name) == expected);
     assert_eq!(is_same, [true, true, false]);
 }
+
+#[test]
+fn a_corrected_data_file_ends_the_comparison_with_earlier_evaluations() {
+    let bench = bench();
+    let grading = "import json\nRULES = json.load(open('rules.json'))\n\
+                   def score(text):\n    return RULES['base'] + sum(text.encode()) % 2\n";
+    write(&bench, "grading.py", grading);
+    write(&bench, "rules.json", r#"{"base": 200}"#);
+    let first = up(&bench, "r", &format!("{PYTHON} --stop-after 2"));
+    first.finish().summary();
+
+    write(&bench, "rules.json", r#"{"base": 100}"#);
+    let resumed = up(&bench, "r", &format!("{PYTHON} --resume"));
+    resumed.finish().summary();
+    assert_eq!(versions(&bench), [2, 2, 1, 1]);
+    assert_eq!(counted_evaluations(&bench), [2, 3, 4]);
+    let best = fs::read_link(bench.path("runs/r/adapters/best")).unwrap();
+    assert!(best.to_str().unwrap() >= "000002", "{best:?}");
+    let said = format!("{:?}", warnings(&bench.path("runs/r")));
+    assert!(
+        said.contains("rules.json (reward.0.path) has changed"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_resume_rebuilds_the_reference_model_that_a_fork_has_lost_while_it_waited() {
+    let bench = bench();
+    let options = format!("{PYTHON} --set sft.steps=1 --set sampling.max_tokens=16");
+    let parent = up(&bench, "parent", &format!("{options} --stop-after 2"));
+    parent.finish().summary();
+    let run = held(
+        &bench,
+        &format!("{options} --from parent@2 --set algorithm.kl_beta=0.5"),
+    );
+    fs::remove_dir_all(bench.path("runs/r/checkpoints")).unwrap();
+    fs::remove_file(bench.path("hold")).unwrap();
+
+    let failure = run.finish().stderr;
+    assert!(failure.contains("--resume rebuilds it"), "{failure}");
+    let resumed = up(&bench, "r", &format!("{options} --resume"));
+    assert_eq!(resumed.finish().summary()["steps"], 4);
+}

@@ -139,12 +139,7 @@ fn an_override_is_checked_against_the_inherited_choices() {
 
     let fork = up(&bench, "run.toml --from r@1 --set reward.0.weight=2");
     fork.summary();
-    assert!(
-        fork.stdout
-            .contains("if you want them: learner.warmup_steps = 1"),
-        "{}",
-        fork.stdout
-    );
+    assert_eq!(stored(&bench, "r-from-1").learner.warmup_steps, Some(1));
     assert_eq!(stored(&bench, "r-from-1").reward[0].weight, 2.0);
 
     // That file has the defaults of a cosine reward, which the other kind doesn't take.

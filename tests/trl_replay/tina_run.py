@@ -58,7 +58,7 @@ class TinaRun:
 
     def up(self, *settings: str) -> None:
         options = [part for setting in settings for part in ("--set", setting)]
-        environment = os.environ | {"TINA_LOG": "info,tina_learner::step=debug"}
+        environment = os.environ | {"TINA_LOG": "info,tina_learner::algorithm::step=debug"}
         subprocess.run(
             [*self.command, "--resume-or-start", *options], env=environment, check=True, stdout=subprocess.DEVNULL
         )

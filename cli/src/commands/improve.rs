@@ -54,7 +54,12 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         ImprovementReport::for_undo(&undo_improvement(&folder.join(ADAPTERS))?)
     } else {
         // The run is opened again, because it could be replaced until it was locked.
-        improve(args, &open()?).await?
+        let mut run = open()?;
+        // The improvement itself reports a missing adapter.
+        if let Ok(best) = run.adapter("best") {
+            run.use_context_of(&best)?;
+        }
+        improve(args, &run).await?
     };
 
     let config = open()?.config().clone();

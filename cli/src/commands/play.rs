@@ -114,7 +114,7 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
         sets: &args.sets,
     };
     let run = Run::exists(&folder).then(|| Run::open(&folder, overrides));
-    let run = run.transpose()?;
+    let mut run = run.transpose()?;
     let (mut config, config_file) = match &run {
         Some(run) => (run.config().clone(), folder.join(CONFIG_FILE)),
         None if args.model.is_some() => return Err(arguments::MODEL_NEEDS_RUN.into()),
@@ -125,12 +125,11 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     }
     cpu_threads::follow(&config);
     config.check_programs_and_keys(&config_file)?;
-    let adapter = match &run {
-        Some(run) => {
-            arguments::adapter_folder(run, reference.adapter.unwrap_or(AdapterName::DEFAULT))?
-        }
-        None => None,
-    };
+    let mut adapter = None;
+    if let Some(run) = &mut run {
+        adapter = arguments::use_adapter(run, reference.adapter.unwrap_or(AdapterName::DEFAULT))?;
+        config.model = run.config().model.clone();
+    }
 
     // Start no more environment processes than there are episodes, because the extra ones would be
     // idle.

@@ -10,12 +10,17 @@ use tina_dashboard::{ModelApi, Runs};
 use tina_data::QuestionTemplate;
 use tina_run::{
     RunIdentity,
-    open::{Run, find_adapter},
+    adapters::AdapterLease,
+    open::{Run, RunAdapter, find_adapter},
     usage_example::UsageExample,
 };
-use tina_serve::{ChatFormat, Feedback, FollowedRun, ServedModel, UserPromptTemplate};
+use tina_serve::{
+    ChatFormat, Feedback, FollowedRun, OtherContexts, ServedModel, UserPromptTemplate,
+};
 
-use crate::{Failure, arguments, cluster::connection::Port, policy, shutdown};
+use crate::{
+    Failure, arguments, cluster::connection::Port, commands::data::print_note, policy, shutdown,
+};
 
 /// Selects the user messages to which the run's prompt template is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -191,13 +196,10 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
         keeps_conversations: args.keep_conversations,
         compute: compute.clone(),
     };
-    let run = arguments::open_run(Path::new(name), args.model.as_deref())?;
-    if let Err(error) =
-        arguments::adapter_folder(&run, args.adapter.unwrap_or(AdapterName::DEFAULT))
-    {
-        if args.adapter.is_some() {
-            return Err(error);
-        }
+    let mut run = arguments::open_run(Path::new(name), args.model.as_deref())?;
+    if let Some(name) = args.adapter {
+        arguments::use_adapter(&mut run, name)?;
+    } else if let Err(error) = run.select_adapter(&AdapterName::DEFAULT.to_string(), &print_note) {
         // A run that has just started is served too, and gets its adapters later.
         eprintln!("note: {error}");
     }
@@ -288,6 +290,29 @@ impl RunLoader {
             folder: run.folder().to_owned(),
             identity: run.identity().clone(),
             reload: Arc::new(reload),
+            other_contexts: Arc::new(self.other_contexts(run)),
+            lease: self.lease(run).map(Arc::new),
         }
+    }
+
+    fn other_contexts(&self, run: &Run) -> OtherContexts {
+        let (loader, folder) = (self.clone(), run.folder().to_owned());
+        let load = move |adapter: &RunAdapter| {
+            let mut run = arguments::open_run(&folder, loader.model.as_deref())?;
+            run.use_context_of(adapter)?;
+            let compute = loader.compute.as_in_run(run.config());
+            let (_, decoder, _) = compute.load(|| policy::model_of_run(&run), None, false)?;
+            Ok(decoder)
+        };
+        OtherContexts::new(run.config().model.longer_context(), Arc::new(load))
+    }
+
+    /// `best` and `latest` follow the run, so only an adapter that is named by its step has to be kept.
+    fn lease(&self, run: &Run) -> Option<AdapterLease> {
+        let name = self.default_adapter?;
+        if !matches!(name, AdapterName::Step(_)) {
+            return None;
+        }
+        AdapterLease::take(&name.folder_in(run.folder())?)
     }
 }

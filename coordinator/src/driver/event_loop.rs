@@ -6,7 +6,8 @@
 //! 3. It starts scoring (`scoring`), and reports the run's status.
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
-//! operator and of the stop policy, and ends the run. `replay` sends recorded steps to the learner again.
+//! operator and of the stop policy, and ends the run. `step` sends a step's batch to the learner and records
+//! it, and `replay` sends a recorded one again.
 //! `advantages` calls the user's advantage function. `scaling` starts and ends local workers.
 //! `update` changes the run's settings, and `reload` its programs.
 //! `setup` starts the components of a training run or an evaluation. `evaluation` records its results.
@@ -24,20 +25,22 @@ mod replay;
 mod scaling;
 mod scoring;
 mod setup;
+mod step;
 mod update;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use tina_base::{GroupId, RoundId, Version};
+use tina_batch::{Exploration, ScoringInputs};
 use tina_config::RunConfig;
-use tina_data::{PromptFrame, SftSchedule, TeacherPrompts};
+use tina_data::{PromptFrame, SftSchedule};
 use tina_environment::ModelCall;
-use tina_exploration::{Exploration, ScoringInputs};
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_results::{Completion, Group};
 use tina_run::{
-    EndReason, adapters::AdapterChange, journal::JournalWrite, settings_history::SettingsHistory,
+    EndReason, TeacherPromptRule, adapters::AdapterChange, journal::JournalWrite,
+    settings_history::SettingsHistory,
 };
 use tina_run_store::StoreUploader;
 use tina_scheduler::{Event, Scheduler, StopPolicy, StreamId};
@@ -134,7 +137,7 @@ pub(super) struct EventLoop {
     /// completed before it was resumed.
     improvement: Option<(String, u64)>,
     prompts: Prompts,
-    teacher_prompts: Option<TeacherPrompts>,
+    teacher_prompts: Option<TeacherPromptRule>,
     sft_schedule: SftSchedule,
     episodes: Option<Episodes>,
     /// The program that requests each step, if there is one.
@@ -153,8 +156,7 @@ pub(super) struct EventLoop {
     max_tokens_limit: u32,
     unscored: Vec<Completion>,
     evaluation: Option<Arc<evaluation::PendingEvaluation>>,
-    /// The step that the learner is training and its groups, including their group-level rewards.
-    in_training: (u64, Vec<Group>),
+    in_training: Option<step::StepBatch>,
     /// The task that uploads the run to `run.store`. The task must outlive the learner, because the
     /// learner writes a checkpoint on exit.
     pub(super) uploader: Option<StoreUploader>,
@@ -347,13 +349,6 @@ impl EventLoop {
     fn handle_pending(&mut self) {
         let mut commands = Vec::new();
         while let Some(event) = self.pending.pop_front() {
-            // After a crash, a learner that has gone on to the next step wouldn't deliver this adapter again.
-            if let Event::EarlyResult(_, version, _) = &event
-                && self.policies.is_kept(version.step)
-            {
-                continue;
-            }
-
             let now = self.reporter.now();
             self.scheduler.handle(now, event, &mut commands);
             // A process should have its threads before it gets the work.

@@ -9,7 +9,6 @@
 //! - `prompts` provides the prompts of each step and evaluation. `episodes` runs multi-turn
 //!   episodes in an environment. [`caller`] talks to the Python script that drives the run.
 //! - `roles` holds the gRPC streams to the workers and the learner.
-//! - `batch` makes the messages of a step's batch for the learner.
 //! - `policies` manages the adapters.
 //! - `thread_shares` divides the CPU threads among the local processes.
 //! - `reporter` records steps, evaluations and costs, and publishes them as `events`.
@@ -18,7 +17,6 @@
 //! adapters are made from, and `end_record` why it ended. `suites` adds benchmarks to the evaluations.
 //! `overwritten` keeps the run that `--overwrite` replaces until the first step is done.
 
-mod batch;
 pub mod caller;
 mod end_record;
 mod episodes;
@@ -45,9 +43,7 @@ mod thread_shares;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tina_config::PromptPrefixes;
 use tina_net::{adapters::AdapterStore, refusals::RefusalLog};
-use tina_prepare::prompt_prefixes;
 use tina_proto::v1;
 use tina_run::{
     folder::RunFolder,
@@ -88,7 +84,6 @@ pub(crate) fn drive(
     // The future is boxed so that it is compiled once here, not in every caller.
     Box::pin(async move {
         let longest = plan::longest_sequence(&prepared)?;
-        let prefixes = prompt_prefixes(&prepared.config, &prepared.text)?;
         let keep_workers = prepared.keeps_workers();
         let services = bind(&prepared).await?;
         let (results, mut received) = mpsc::unbounded_channel();
@@ -98,7 +93,7 @@ pub(crate) fn drive(
         let failed = |error: &CoordinatorError| record.record_failed_start(&folder, error);
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
-        let spec = run_spec(&prepared, &folder, &resumed, longest, prefixes);
+        let spec = run_spec(&prepared, &folder, &resumed, longest);
         let shared = shared_state(&prepared, spec, inbound, reports, &record, journal.clone());
         let mut launcher = Launcher::new(&prepared, &folder, &resumed.run_id, &services);
         let processes = launcher.processes(&prepared).inspect_err(failed)?;
@@ -187,7 +182,7 @@ async fn open_run(
     }
 
     let (journal, mut resumed) = open_journal(prepared, folder, results)?;
-    plan::check_time(&prepared.config, &resumed)?;
+    plan::check_time(&prepared.config, folder, &resumed)?;
     match &prepared.mode {
         RunMode::Training(training) => {
             provenance::write(prepared, training, folder, &journal, &mut resumed).await?;
@@ -247,7 +242,6 @@ fn run_spec(
     folder: &RunFolder,
     resumed: &ResumeState,
     max_sequence_tokens: u32,
-    prefixes: PromptPrefixes,
 ) -> v1::RunSpec {
     v1::RunSpec {
         run_id: resumed.run_id.clone(),
@@ -255,8 +249,6 @@ fn run_spec(
         probe_tokens: plan::probe(prepared),
         max_sequence_tokens,
         run_dir: folder.path().display().to_string(),
-        policy_beginning: prefixes.policy,
-        teacher_beginning: prefixes.teacher,
         teacher: teacher::identity(prepared, folder, resumed),
         suite_digests: prepared
             .data

@@ -11,10 +11,12 @@ use tina_prepare::{SequenceError, SequenceUse, check_sequences};
 use tina_proto::v1;
 use tina_results::Comparison;
 use tina_results::statistics::mean;
-use tina_run::{EndReason, folder::RunFolder, journal::ResumeState};
+use tina_run::{
+    EndReason, adapters::read_intact, folder::RunFolder, journal::ResumeState, open::find_adapter,
+};
 use tina_scheduler::{LocalWorker, RunSchedule, SchedulerPlan};
 
-use super::PreparedRun;
+use super::{PreparedRun, save_schedule::kept_interval};
 use crate::services::Limits;
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
@@ -62,20 +64,53 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, PlanError>
     Ok(check_sequences(config, text, &prepared.data, usage)?)
 }
 
-/// Refuses to resume a run that has already reached its time or cost limit.
-pub(super) fn check_time(config: &RunConfig, resumed: &ResumeState) -> Result<(), PlanError> {
+/// Refuses to resume a run that has already reached its time or cost limit, unless it lacks its last adapter.
+pub(super) fn check_time(
+    config: &RunConfig,
+    folder: &RunFolder,
+    resumed: &ResumeState,
+) -> Result<(), PlanError> {
     let done = resumed.tail.last().map_or(0, |record| record.step);
-    let gone = resumed.counters.elapsed_seconds;
-    match resumed.counters.time_limit(config) {
-        Some((limit, key)) if gone >= limit && done < config.run.steps => {
-            Err(PlanError::LimitReached {
-                key,
-                step: done,
-                hours: gone / 3600.0,
-            })
-        }
-        _ => Ok(()),
+    let Some(key) = reached_limit(config, resumed) else {
+        return Ok(());
+    };
+    if done >= config.run.steps || lacks_last_adapter(folder, resumed) {
+        return Ok(());
     }
+    Err(PlanError::LimitReached {
+        key,
+        step: done,
+        hours: resumed.counters.elapsed_seconds / 3600.0,
+    })
+}
+
+fn reached_limit(config: &RunConfig, resumed: &ResumeState) -> Option<RunLimit> {
+    let (seconds, key) = resumed.counters.time_limit(config)?;
+    (resumed.counters.elapsed_seconds >= seconds).then_some(key)
+}
+
+fn end_after_rebuild(
+    config: &RunConfig,
+    folder: &RunFolder,
+    resumed: &ResumeState,
+) -> Option<EndReason> {
+    let limit = reached_limit(config, resumed)?;
+    lacks_last_adapter(folder, resumed).then(|| limit.into())
+}
+
+fn lacks_last_adapter(folder: &RunFolder, resumed: &ResumeState) -> bool {
+    let Some(last) = resumed.tail.last() else {
+        return false;
+    };
+    let latest = find_adapter("latest", folder.path()).ok();
+    let is_behind = latest.is_none_or(|latest| latest.step.is_some_and(|step| step < last.step));
+    is_behind || intact_adapter(folder, resumed).is_none()
+}
+
+/// Returns the digest of the last step's adapter, if the run's folder has that undamaged.
+fn intact_adapter(folder: &RunFolder, resumed: &ResumeState) -> Option<[u8; 32]> {
+    let version = resumed.restored.versions.last()?;
+    read_intact(&folder.adapters(), *version).map(|_| version.digest)
 }
 
 /// Returns the prompts of the first step, or some of those that a standalone evaluation samples.
@@ -192,6 +227,9 @@ pub(super) fn plan(
         launched_workers: launched_workers(prepared),
         fixed_policies: fixed.map(|policy| policy.version).collect(),
         saved_adapter: saved_adapter(folder, resumed),
+        intact_adapter: intact_adapter(folder, resumed),
+        keep_every: kept_interval(config),
+        ends_after_rebuild: end_after_rebuild(config, folder, resumed),
         settings_since: training
             .and_then(|training| training.history.settings.stages().last())
             .map(|stage| stage.after_step),

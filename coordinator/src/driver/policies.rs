@@ -5,7 +5,7 @@ use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
 use tina_base::{Version, digest::sha256};
 use tina_config::RunConfig;
 use tina_net::adapters::AdapterStore;
-use tina_run::adapters::{AdapterChange, AdapterDir};
+use tina_run::adapters::{AdapterChange, AdapterDir, read_intact};
 
 use super::save_schedule::SaveSchedule;
 
@@ -41,7 +41,7 @@ impl FixedPolicies {
 pub enum WeightsError {
     #[error("{path}: can't be read: {source}")]
     Unreadable { path: PathBuf, source: io::Error },
-    #[error("the adapter {0} has changed since the evaluation started; restore the original file")]
+    #[error("the adapter {0} has changed since this command started; restore the original file")]
     Changed(Version),
 }
 
@@ -132,9 +132,16 @@ impl Policies {
         Ok(true)
     }
 
-    pub(super) fn is_kept(&self, step: u64) -> bool {
+    /// Lets the learner fetch the adapter of a recorded version, which is in memory or in the run's folder.
+    pub(super) fn offer(&self, version: Version) -> Result<(), WeightsError> {
+        if self.memory.get(&version.digest).is_some() {
+            return Ok(());
+        }
         let folder = self.folder.as_ref();
-        folder.is_some_and(|(_, schedule)| schedule.is_kept(step))
+        let bytes = folder.and_then(|(folder, _)| read_intact(folder.path(), version));
+        let bytes = bytes.ok_or(WeightsError::Changed(version))?;
+        self.memory.put(version.into(), bytes.into());
+        Ok(())
     }
 
     /// Returns the current version if the learner hasn't delivered its adapter yet.

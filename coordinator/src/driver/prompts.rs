@@ -13,7 +13,7 @@ use tina_proto::v1;
 use tina_results::Group;
 use tina_run::{
     journal::PromptRow,
-    sampling::{eval_sampling_params, sampling_params},
+    sampling::{eval_sampling_params, sampling_params, with_grammar},
 };
 use tina_scheduler::Assignment;
 
@@ -189,18 +189,6 @@ impl Prompts {
             exact: assignment.exact,
         })
     }
-}
-
-/// Returns `params` with the prompt's own grammar, if it has one.
-pub(super) fn with_grammar(
-    params: &v1::SamplingParams,
-    prompt: Option<&Prompt>,
-) -> v1::SamplingParams {
-    let mut params = params.clone();
-    if let Some(prompt) = prompt.filter(|prompt| !prompt.grammar.is_empty()) {
-        params.form.clone_from(&prompt.grammar);
-    }
-    params
 }
 
 fn row(group: GroupId, prompt: &Prompt) -> PromptRow {

@@ -10,7 +10,7 @@ use tina_base::{
 use tina_config::{Artifact, RunConfig};
 use tina_data::PromptFrame;
 use tina_model::{LoraConfig, ModelSource, TextModel};
-use tina_prepare::model_error;
+use tina_prepare::{initial_policy::ResultsCopy, model_error};
 use tina_run::{
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
     folder::{
@@ -19,7 +19,6 @@ use tina_run::{
     },
     fork,
     journal::{Journal, JournalError, JournalReader, ResumeState, RunHeader},
-    open::Origin,
     provenance::{PromptHash, TrainingHistory, prompt_settings},
     status::best_kept_step,
     working_folder,
@@ -36,9 +35,7 @@ pub(super) async fn inherit(
     folder: &RunFolder,
 ) -> Result<(), CoordinatorError> {
     let history = &training.history;
-    for copy in &history.pass_rates {
-        copy.write(folder.path())?;
-    }
+    ResultsCopy::write_all(&history.pass_rates, folder.path())?;
     // A new run has its examples before it has a journal, so no crash can leave it without them.
     if prepared.discard_previous {
         store_examples(prepared, folder).await?;
@@ -159,7 +156,7 @@ pub(super) fn prompt_hash(frame: &PromptFrame, prompt: &str) -> PromptHash {
 pub(super) async fn open_adapters(
     config: &RunConfig,
     text: &TextModel,
-    origin: &Origin,
+    training: &Training,
     folder: &RunFolder,
     journal: &Journal,
     resumed: &ResumeState,
@@ -167,6 +164,7 @@ pub(super) async fn open_adapters(
 ) -> Result<AdapterDir, CoordinatorError> {
     let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
     let frame = PromptFrame::new(config, text);
+    let (origin, settings) = (&training.record.origin, &training.history.settings);
     let inherited = origin
         .initial_adapter
         .as_ref()
@@ -180,7 +178,7 @@ pub(super) async fn open_adapters(
             tokenizer_digest: Some(origin.tokenizer_digest.clone()),
             chat_template_sha256: template.map(|text| hex(&sha256(text.as_bytes()))),
             prompt_settings: prompt_settings(config),
-            longer_context: config.model.longer_context(),
+            settings: settings.clone(),
             end_token: config.sampling.end_token.clone(),
             inherited: inherited.unwrap_or_default(),
             prompts_by_step: journal
@@ -189,10 +187,12 @@ pub(super) async fn open_adapters(
         },
     };
 
+    let mut pinned = journal.read(JournalReader::former_best_steps).await?;
+    pinned.extend(settings.earlier_kept_steps());
     let keep = RetentionPolicy {
         every: config.run.keep_every,
         last: config.run.keep_last,
-        former_best: journal.read(JournalReader::former_best_steps).await?,
+        pinned,
     };
     let failed = move |error: String| drop(results.send(TaskResult::Failed(error.into())));
     let path = folder.adapters();

@@ -13,6 +13,14 @@ use tina_run::adapters::AdapterChange;
 /// The coordinator has the adapters of this many steps in memory anyway, for weight sync.
 const MAX_WAITING: u64 = 2;
 
+/// Returns the interval of the steps whose adapters must stay on disk when newer ones have come.
+pub(super) fn kept_interval(config: &RunConfig) -> u64 {
+    if config.run.keep_last > MAX_WAITING {
+        return 1;
+    }
+    config.run.keep_every
+}
+
 pub(super) struct SaveSchedule {
     keep_every: u64,
     keep_last: u64,
@@ -28,7 +36,7 @@ pub(super) struct SaveSchedule {
 impl SaveSchedule {
     pub(super) fn new(config: &RunConfig) -> Self {
         Self {
-            keep_every: config.run.keep_every,
+            keep_every: kept_interval(config),
             keep_last: config.run.keep_last,
             checkpoint_every: config.learner.checkpoint_every,
             last_step: config.run.steps,
@@ -51,13 +59,8 @@ impl SaveSchedule {
         self.waiting.insert(step, (version, file));
     }
 
-    /// Whether this step's adapter stays on disk when newer ones have come.
-    pub(super) fn is_kept(&self, step: u64) -> bool {
-        self.keep_last > MAX_WAITING || step.is_multiple_of(self.keep_every)
-    }
-
     fn is_needed_at_once(&self, step: u64) -> bool {
-        self.is_kept(step)
+        step.is_multiple_of(self.keep_every)
             || step >= self.last_step
             || self
                 .checkpoint_every

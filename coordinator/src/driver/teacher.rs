@@ -1,19 +1,12 @@
-//! Tells the learner which teacher the run has, and which prompts that teacher reads.
+//! Tells the learner which teacher the run has.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::BTreeSet, path::Path};
 
-use tina_base::GroupId;
-use tina_data::{Prompt, TeacherPromptError, TeacherPrompts};
 use tina_model::TextModel;
 use tina_proto::v1;
-use tina_results::Group;
 use tina_run::{
     folder::{RunFolder, TEACHER_ADAPTER},
-    journal::{ResumeState, UpdateRecord},
+    journal::ResumeState,
     provenance::Provenance,
 };
 
@@ -72,48 +65,4 @@ fn end_tokens(model: &TextModel) -> Vec<v1::EndToken> {
         text: tokenizer.token(id).unwrap_or_default(),
     };
     ids.into_iter().map(end_token).collect()
-}
-
-/// Gives the sampled groups of a record the teacher's version of each of their prompts. The keys of
-/// `examples` are the numbers of the groups.
-pub(super) fn add_prompts(
-    teacher: &TeacherPrompts,
-    record: &mut UpdateRecord,
-    examples: &BTreeMap<u32, Arc<Prompt>>,
-    groups: &[Group],
-) -> Result<(), TeacherPromptError> {
-    for (message, group) in record.groups.iter_mut().zip(groups) {
-        let Some(example) = examples.get(&GroupId::from_wire(message.group_id).number()) else {
-            continue;
-        };
-        message.teacher_prompts = prompts_of_group(teacher, example, group)?;
-    }
-    Ok(())
-}
-
-fn prompts_of_group(
-    teacher: &TeacherPrompts,
-    example: &Prompt,
-    group: &Group,
-) -> Result<Vec<v1::TeacherPrompt>, TeacherPromptError> {
-    let episodes = Vec::from_iter(group.iter().filter_map(|one| one.wire().episode.as_ref()));
-    if episodes.is_empty() {
-        return Ok(vec![v1::TeacherPrompt {
-            policy_tokens: example.tokens.clone(),
-            teacher_tokens: teacher.tokens(example)?,
-        }]);
-    }
-
-    let mut prompts: Vec<v1::TeacherPrompt> = Vec::new();
-    let conversations = episodes.iter().flat_map(|episode| &episode.conversations);
-    for turn in conversations.filter_map(|conversation| conversation.turns.first()) {
-        let tokens = &turn.context_tokens;
-        if prompts.iter().all(|known| known.policy_tokens != *tokens) {
-            prompts.push(v1::TeacherPrompt {
-                policy_tokens: tokens.clone(),
-                teacher_tokens: teacher.tokens_in_episode(example, tokens)?,
-            });
-        }
-    }
-    Ok(prompts)
 }

@@ -77,6 +77,7 @@ pub(crate) async fn measure(
     Ok(PassRates {
         rates: tallies.into_iter().map(Tally::accuracy).collect(),
         copies,
+        replace_earlier: false,
         answers,
         workers_address: bound.get().copied().filter(is_joinable),
     })

@@ -192,6 +192,10 @@ impl Limits {
         if !result.apart.iter().all(fine) {
             return Err(MessageError::ForeignLogprobs);
         }
+        if let Some(arithmetic) = &result.arithmetic {
+            check_text("build", &arithmetic.build)?;
+            check_text("numerics", &arithmetic.numerics)?;
+        }
         Ok(wire::check_learner_metrics(result)?)
     }
 

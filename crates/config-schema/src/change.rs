@@ -7,9 +7,11 @@ pub enum Mutability {
     Never,
     Fork,
     Resume,
-    /// A value holds for one start. Neither a resumed run nor a fork inherits it.
+    /// The key only says what a run may spend, and what it keeps and reports.
+    Bookkeeping,
+    /// The value has to suit the machine, so neither a resumed run nor a fork inherits it.
     EachStart,
-    /// The key only says where a run computes, and how it is stored and monitored.
+    /// The key only says where a run computes and is stored. It isn't inherited either.
     Operational,
 }
 
@@ -39,6 +41,13 @@ impl ChangeRule {
 
     pub fn is_resumable(self) -> bool {
         self.allowed >= Mutability::Resume
+    }
+
+    pub fn may_affect_results(self) -> bool {
+        !matches!(
+            self.allowed,
+            Mutability::Bookkeeping | Mutability::Operational
+        )
     }
 
     pub fn is_inherited(self) -> bool {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey,
+    Artifact, ChangeRule, KeyInfo, RunConfig, SetKey,
     live::{SCHEDULE_KEYS, live_keys},
 };
 
@@ -49,7 +49,7 @@ impl SettingChange {
     /// Lists the changes that may affect results. A file that has only moved is no change.
     pub fn between(was: &RunConfig, is: &RunConfig) -> Vec<Self> {
         let mut changes = Self::all_between(was, is);
-        changes.retain(|change| change.rule().allowed != Mutability::Operational);
+        changes.retain(|change| change.rule().may_affect_results());
 
         // The other keys of a reward that was added, removed or replaced are no news.
         let replaced: Vec<String> = changes

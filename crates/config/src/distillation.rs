@@ -8,28 +8,12 @@ use crate::{KlIn, RunConfig};
 /// The learner holds a step's top tokens of the teacher, each with its log-prob, in 8 bytes.
 const MAX_TEACHER_LOGPROBS: u128 = (1 << 30) / 8;
 
-/// The prompt tokens before the user's message, for the policy and for the teacher. Both are empty if the
-/// teacher has no system prompt of its own.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct PromptPrefixes {
-    /// The prefix with the run's own system prompt.
-    pub policy: Vec<u32>,
-    /// The prefix with `teacher.system_prompt` instead.
-    pub teacher: Vec<u32>,
-}
-
-impl PromptPrefixes {
-    /// Converts a prompt of the policy. Returns `None` if the teacher reads it as it is.
-    pub fn teacher_prompt(&self, prompt: &[u32]) -> Option<Vec<u32>> {
-        if self.teacher.is_empty() {
-            return None;
-        }
-        let rest = prompt.strip_prefix(&*self.policy)?;
-        Some([&self.teacher, rest].concat())
-    }
-}
-
 impl RunConfig {
+    /// Whether the teacher reads the prompts of `step` with its own system message.
+    pub fn gives_teacher_prompts(&self, step: u64) -> bool {
+        self.teacher.system_prompt.is_some() && self.stage(step).is_rl()
+    }
+
     /// Whether the RL steps learn from the teacher alone. Their rewards only measure, so the completions
     /// of a group aren't compared.
     pub fn is_pure_distillation(&self) -> bool {

@@ -66,7 +66,6 @@ pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use device_overrides::overrides_with_devices;
 pub use differences::differing_settings;
-pub use distillation::PromptPrefixes;
 use files::ConfigFiles;
 pub use files::{ConfigPath, Rewrite};
 pub use limit::RunLimit;
@@ -657,6 +656,7 @@ impl RunConfig {
         self.eval.top_p.get_or_insert(self.sampling.top_p);
         self.sft.warmup_steps = Some(self.sft_warmup_steps());
         self.algorithm.importance = Some(self.algorithm.importance());
+        self.model.fill_yarn_from();
         self.apply_backend();
         self.fill_ranks();
         self.add_eval_reward();

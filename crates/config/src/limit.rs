@@ -4,16 +4,6 @@ use std::fmt;
 
 use crate::RunConfig;
 
-/// Whether a dotted path is a limit, or a price that counts towards one. These keys don't affect the
-/// results, but a resumed run or a fork that lost them would go on spending.
-pub(crate) fn is_limit_or_price(path: &str) -> bool {
-    let names = Vec::from_iter(path.split('.'));
-    matches!(
-        names[..],
-        ["run", "max_hours"] | ["cost", _] | ["reward", _, "input_price" | "output_price"]
-    )
-}
-
 /// It is displayed as the config key that sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunLimit {

@@ -53,7 +53,10 @@ fn remedy(allowed: Mutability) -> &'static str {
     match allowed {
         Mutability::Never => "Start a new run with the new value",
         Mutability::Fork => "Fork the run: `tina up CONFIG --from RUN` with this --set",
-        Mutability::Resume | Mutability::EachStart | Mutability::Operational => {
+        Mutability::Resume
+        | Mutability::Bookkeeping
+        | Mutability::EachStart
+        | Mutability::Operational => {
             "Stop the run, and continue it: `tina up CONFIG --resume` with this --set"
         }
     }

@@ -21,8 +21,13 @@ use tina_config_schema::{
 
 use crate::{
     ChangeRule, Check, Choices, ConfigError, ConfigPath, Importance, RunConfig, SettingOrigin,
-    change_rule, changes::key_info, check, escapes, files::ConfigFiles, invalid_config,
-    limit::is_limit_or_price, live::LiveValues, retain_keys, value_at,
+    change_rule,
+    changes::key_info,
+    check, escapes,
+    files::ConfigFiles,
+    invalid_config,
+    live::{LiveValues, SCHEDULE_KEYS},
+    retain_keys, value_at,
 };
 
 /// Either key limits a run's length, so an inherited one would defeat the other one.
@@ -155,6 +160,9 @@ fn fill_derived_keys(
         let importance = &mut config.algorithm.importance;
         importance.take_if(|importance| *importance == Importance::None);
     }
+    if let Start::Fork { parent, .. } = start {
+        keep_derived_context(config, choices, parent);
+    }
     config.fill_dependent_keys();
     if let Some(owner) = owner {
         keep_only_reward(config, owner);
@@ -168,6 +176,25 @@ fn fill_derived_keys(
     } = start
     {
         keep_eval_reward(config, choices, earlier);
+    }
+}
+
+/// A fork goes on with its parent's model, although that may have its context from `lora.init_from`, or its
+/// scaling from an earlier default.
+fn keep_derived_context(config: &mut RunConfig, choices: &Choices, parent: &Settings) {
+    let is_derived = |key: &str| !choices.contains(key) && !parent.choices.contains(key);
+    let (model, parents) = (&mut config.model, &parent.config.model);
+    if is_derived("model.context_length") {
+        model.context_length = parents.context_length;
+    }
+    if model.context_length != parents.context_length {
+        return;
+    }
+    if is_derived("model.rope_scaling") {
+        model.rope_scaling = parents.rope_scaling;
+    }
+    if is_derived("model.yarn_from") {
+        model.yarn_from = parents.yarn_from;
     }
 }
 
@@ -235,18 +262,6 @@ impl<'a> Layer<'a> {
             choices: None,
         }
     }
-
-    /// The interval isn't inherited, but if nobody has written it, nobody would know to repeat it.
-    fn unchosen_checkpoint_interval(run: &Settings) -> Self {
-        let mut values = run.config.to_table();
-        retain_keys(&mut values, |path| {
-            path == "learner" || (path == "learner.checkpoint_every" && !run.choices.contains(path))
-        });
-        Self {
-            values,
-            choices: None,
-        }
-    }
 }
 
 /// `written` has the paths that the user's files set.
@@ -267,9 +282,9 @@ fn layers<'a>(
                 "reward" => !replaces_reward,
                 // A stale name would be reported in place of the change of the rewards.
                 "eval.reward" => false,
-                _ => true,
+                // Unless the user has chosen it, the schedule follows the run's length.
+                _ => !SCHEDULE_KEYS.contains(&path),
             }));
-            layers.push(Layer::unchosen_checkpoint_interval(earlier));
         }
         Start::Fork { parent, .. } => {
             let is_in_files = |path: &str| parent.choices.origin(path) == SettingOrigin::File;
@@ -397,7 +412,7 @@ fn keep_past_sft_rate(config: &mut RunConfig, choices: &Choices, parent: &Settin
 }
 
 fn is_inherited(path: &str) -> bool {
-    change_rule(path).is_none_or(ChangeRule::is_inherited) || is_limit_or_price(path)
+    change_rule(path).is_none_or(ChangeRule::is_inherited)
 }
 
 fn is_section(path: &str) -> bool {

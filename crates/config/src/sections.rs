@@ -7,7 +7,7 @@
 
 use tina_base::device::DeviceName;
 use tina_config_schema::{Arguments, POSITIVE, choices, positive_to, section};
-use tina_model_files::{ContextScaling, Dtype, LongerContext, LoraModule};
+use tina_model_files::{ContextScaling, Dtype, LongerContext, LoraModule, YarnFrom};
 use tina_reward::task::TaskName;
 
 use super::rules::{
@@ -45,25 +45,29 @@ section! {
         #[unit = "steps"]
         steps: u64 = 100;
         /// Keep the adapter of every n-th step on disk. 0: keep only the newest ones (keep_last).
+        #[change = Bookkeeping]
         #[unit = "steps"]
         keep_every: u64 = 10;
         /// Number of newest adapters to keep on disk.
+        #[change = Bookkeeping]
         #[unit = "steps"]
         #[range = 1..]
         keep_last: u64 = 2;
         /// End the run after this many consecutive steps without a learning signal, and report the
         /// cause: all completions were truncated, none could be scored, or every group had zero
         /// advantage. 0: never.
-        #[change = EachStart]
+        #[change = Resume]
         #[unit = "steps"]
         max_steps_without_signal: u64 = 20;
         /// How long a step or evaluation waits for a reward or environment that is down. Then the run
         /// ends without training on the step, and `--resume` continues it.
+        #[change = Bookkeeping]
         #[unit = "s"]
         #[range = positive_to(604_800.0)]
         max_reward_outage_s: f64 = 300.0;
         /// Wall-time limit of the run, summed over all restarts. The run ends in time for a last
         /// evaluation, and at the latest 30 s after the limit; `--resume` with a higher limit continues it.
+        #[change = Bookkeeping]
         #[live = true]
         #[unit = "hours"]
         #[range = POSITIVE]
@@ -75,6 +79,7 @@ section! {
         threads: Option<u32> = None;
         /// Experiment trackers to log metrics to. Each gets a subfolder of the run's folder. `wandb`
         /// needs the Python package of that name (docs/trackers.md).
+        #[change = Bookkeeping]
         trackers: Vec<Tracker> = Vec::new();
         /// Remote storage for checkpoints, adapters and the journal (the run's event log), so that
         /// the run survives the loss of this machine: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
@@ -111,7 +116,8 @@ section! {
         #[reload = Nobody]
         backend: Backend = Backend::Auto;
         /// Extends the context to this length, if the model's own is shorter (docs/long-context.md). The same
-        /// holds for teacher.source. Unset: `max_position_embeddings` of the model.
+        /// holds for teacher.source. Unset: that of the adapter of lora.init_from, or else
+        /// `max_position_embeddings` of the model.
         #[change = Fork(Samples, Evaluations, PassRates)]
         #[unit = "tokens"]
         #[range = 1..=MAX_TOKENS]
@@ -120,6 +126,10 @@ section! {
         /// two lengths. `none`: not at all, as if only `max_position_embeddings` were raised. Unset: `yarn`.
         #[change = Fork(Samples, Evaluations, PassRates)]
         rope_scaling: Option<ContextScaling> = None;
+        /// The original length that YaRN extends. `native`: the context that the model was pretrained for, which
+        /// is 32,768 tokens for Qwen3, and otherwise its `max_position_embeddings`. Unset: `native`.
+        #[change = Fork(Samples, Evaluations, PassRates)]
+        yarn_from: Option<YarnFrom> = None;
     }
 }
 
@@ -128,7 +138,21 @@ impl ModelSection {
         Some(LongerContext {
             tokens: self.context_length? as usize,
             scaling: self.rope_scaling.unwrap_or(ContextScaling::Yarn),
+            yarn_from: self.yarn_from.unwrap_or(YarnFrom::Native),
         })
+    }
+
+    pub fn set_longer_context(&mut self, context: Option<LongerContext>) {
+        self.context_length = context.and_then(|context| u32::try_from(context.tokens).ok());
+        self.rope_scaling = context.map(|context| context.scaling);
+        self.yarn_from = context.map(|context| context.yarn_from);
+    }
+
+    /// A stored config states how its context was extended, so that it keeps its meaning.
+    pub(crate) fn fill_yarn_from(&mut self) {
+        if self.context_length.is_some() {
+            self.yarn_from.get_or_insert(YarnFrom::Native);
+        }
     }
 }
 
@@ -728,7 +752,7 @@ section! {
         /// reproducible byte for byte. Above 0: training is pipelined. Workers sample up to this
         /// many further steps at once, in one larger batch, and also while a learner on another
         /// device trains (docs/distributed.md).
-        #[change = EachStart]
+        #[change = Resume]
         #[reload = Workers]
         #[unit = "steps"]
         #[range = ..=64]
@@ -902,7 +926,7 @@ section! {
         min_lr_ratio: f64 = 0.1;
         /// Steps of learning-rate warm-up, during which the rate rises to `lr`. Unset: a tenth of
         /// schedule_steps.
-        #[change = EachStart]
+        #[change = Resume]
         #[reload = Nobody]
         #[unit = "steps"]
         warmup_steps: Option<u64> = None;
@@ -911,7 +935,7 @@ section! {
         warmup_from_zero: bool = false;
         /// Length of the learning-rate schedule, including the warm-up. It starts after the SFT
         /// steps, which have their own schedule. Unset: the rest of run.steps.
-        #[change = EachStart]
+        #[change = Resume]
         #[reload = Nobody]
         #[unit = "steps"]
         #[range = 1..]
@@ -939,13 +963,13 @@ section! {
         /// The run ends before an update if the workers' log-probs of several completions differ from
         /// the learner's by more than this on average, beyond what staleness and dropout explain
         /// (docs/gpu-checks.md). 0: off.
-        #[change = Operational]
+        #[change = Bookkeeping]
         #[unit = "nats"]
         #[range = 0.0..=2.0]
         max_logprob_mismatch: f64 = 0.2;
         /// Measure `entropy` on all completions, as TRL does. This costs a forward pass over the
         /// completions with zero advantage. false: only on those that are trained on.
-        #[change = Operational]
+        #[change = Bookkeeping]
         full_entropy: bool = false;
         /// Micro-batch size for gradient accumulation: the maximum number of tokens per forward and
         /// backward pass. A longer sequence gets a pass of its own. On a CPU, a pass whose prompts
@@ -969,14 +993,14 @@ section! {
         /// interval is at least 10. Unset: checkpoints are spaced by time, two seconds for each MB
         /// of their size and at most ten minutes. After a crash, the steps since the last one are
         /// replayed from the journal.
-        #[change = Operational]
+        #[change = Bookkeeping]
         #[unit = "steps"]
         #[range = 1..]
         checkpoint_every: Option<u64> = None;
         /// Number of checkpoints to keep: the newest two, and others that are spread over the run, so that
         /// a fork (`tina up --from`) replays few steps. The checkpoints of lora.init_from and of the
         /// end of SFT are kept in addition.
-        #[change = Operational]
+        #[change = Bookkeeping]
         #[unit = "checkpoints"]
         #[range = 2..]
         keep_checkpoints: u32 = 10;
@@ -1108,7 +1132,7 @@ section! {
         every: u64 = 0;
         /// Early stopping: end the run after this many consecutive evaluations without improvement,
         /// or when accuracy reaches 100 %. 0: never.
-        #[change = EachStart]
+        #[change = Resume]
         #[unit = "evaluations"]
         patience: u32 = 0;
         /// Completions per example. Accuracy is the mean over all completions and examples. Greedy
@@ -1253,7 +1277,7 @@ section! {
 
 section! {
     /// Price and budget of the run.
-    #[change = Operational]
+    #[change = Bookkeeping]
     CostSection {
         /// Combined hourly price of all the run's machines.
         #[unit = "USD per hour"]

@@ -52,11 +52,11 @@ impl<'a> ExportSource<'a> {
             model: options.model.as_deref(),
             sets: &[],
         };
-        let run = Run::open(folder, overrides)?;
+        let mut run = Run::open(folder, overrides)?;
 
         let mut adapter = None;
         let mut step = Some(0);
-        if let Some(found) = run.select_adapter(name, note)? {
+        if let Some(found) = run.use_adapter(name, note)? {
             if !found.is_own {
                 return Err(ExportError::ForeignAdapter(found.folder));
             }
@@ -90,10 +90,8 @@ impl<'a> ExportSource<'a> {
 
         let mut config = RunConfig::for_adapter(&name, &model, &adapter.config)?;
         let provenance = Provenance::find(&folder)?;
-        if let Some(context) = provenance.as_ref().and_then(|one| one.longer_context) {
-            config.model.context_length = u32::try_from(context.tokens).ok();
-            config.model.rope_scaling = Some(context.scaling);
-        }
+        let context = provenance.as_ref().and_then(|one| one.longer_context);
+        config.model.set_longer_context(context);
         if let Ok(text) = tina_model::open_text(&model.parse()?) {
             adapter.load(&text.config, &tina_model::Device::Cpu)?;
             let has_foreign_template =

@@ -21,7 +21,7 @@ mod rope;
 mod tests;
 mod transformers;
 
-pub use context::{ContextScaling, LongerContext};
+pub use context::{ContextScaling, LongerContext, YarnFrom};
 pub use families::{Architecture, FAMILIES, Multipliers, QueryScaling};
 pub use hf_json::{read_json, stop_token_ids};
 pub use mixers::{LayerKind, Recurrent, SlidingWindow};

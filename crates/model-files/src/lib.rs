@@ -33,7 +33,7 @@ mod workload;
 use tina_kernels as kernels;
 
 pub use chat::{ChatMessage, ChatRole, ChatTemplate, ChatToolCall, TemplateDialect};
-pub use config::{CAUSAL_LM_CLASS, ContextScaling, LongerContext, ModelConfig};
+pub use config::{CAUSAL_LM_CLASS, ContextScaling, LongerContext, ModelConfig, YarnFrom};
 pub use dtype::Dtype;
 pub use error::{ModelError, Result};
 pub use lora::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig, LoraModule};

@@ -233,19 +233,17 @@ impl<'a> Parent<'a> {
             if recorded.needs_teacher() && changed.contains(&ChangedInput::Teacher) {
                 return Err(cannot_rebuild(MissingInput::Teacher));
             }
-            if recorded.stage.config.model.longer_context() != inputs.config.model.longer_context()
-            {
-                return Err(cannot_rebuild(MissingInput::Context));
-            }
             recorded.check_teacher(&current).map_err(cannot_rebuild)?;
-            if self.journal.update(step)?.is_some() {
+            let record = self.journal.update(step)?;
+            let config = &recorded.stage.config;
+            let Some(batch) = UnrecordedBatch::read(&self.journal, step, config, record.as_ref())?
+            else {
                 continue;
-            }
+            };
 
-            let batch = UnrecordedBatch::read(&self.journal, step)?;
             // SFT targets end with a stop token.
-            let has_other_targets = batch.needs_examples(&recorded.stage.config)
-                && changed.contains(&ChangedInput::StopTokens);
+            let has_other_targets =
+                batch.needs_examples(config) && changed.contains(&ChangedInput::StopTokens);
             if has_other_targets
                 || batch
                     .prompts(recorded.stage, &current, &inputs.data)

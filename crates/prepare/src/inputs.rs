@@ -19,6 +19,7 @@ use tina_run::{
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
     open::{HubCommits, Origin, RunRecord, chat_template, local_model_config, local_model_digest},
+    provenance::Provenance,
     settings_history::{SettingsHistory, Stage, StageDigests},
     status::best_kept_step,
     teacher_adapter::{TeacherAdapter, copy_for_resume},
@@ -87,7 +88,7 @@ pub struct EarlierStart {
     pub initial_adapter: Option<Digest>,
     pub(crate) programs: ProgramIdentity,
     pub(crate) model_digest: Option<String>,
-    dataset_digest: Option<String>,
+    pub(crate) dataset_digest: Option<String>,
     examples_file: Option<PathBuf>,
     origin: Option<Origin>,
     pub(crate) settings: SettingsHistory,
@@ -324,6 +325,9 @@ impl Inputs {
         let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
         let mut text = tina_model::open_text_in_dialect(&source, earlier.template_dialect())
             .map_err(model_error(&config))?;
+        if earlier.settings.latest().is_none() {
+            use_context_of_initial_adapter(&mut config, &note);
+        }
         extend_context(&mut config, &mut text, &note)?;
         teacher::check(&config, &text)?;
         if !earlier.has_teacher_of(&config) {
@@ -349,8 +353,8 @@ impl Inputs {
         }
         if fills_teacher_prompt {
             teacher::check_system_prompt(&config, &text, &data)?;
-        } else {
-            teacher::unprompted_note(&config, &text, &data)?.map(&note);
+        } else if let Some(origin) = &earlier.origin {
+            teacher::unprompted_note(&config, &text, &data, origin)?.map(&note);
         }
         let data = data.with_suites(&config, &base_model)?;
         // This may download the weights, so the quick checks come first.
@@ -379,6 +383,28 @@ impl Inputs {
     }
 }
 
+/// Gives a new run the context that the adapter of `lora.init_from` was trained with, unless its config
+/// asks for another one.
+fn use_context_of_initial_adapter(config: &mut RunConfig, note: impl Fn(String)) {
+    // A damaged provenance is reported when the run's record is made.
+    let Some(folder) = &config.lora.init_from else {
+        return;
+    };
+    let Ok(Some(trained)) = Provenance::context_in(Path::new(folder), None) else {
+        return;
+    };
+
+    let given = config.model.longer_context();
+    let asks_for_other = given
+        .is_some_and(|given| (given.tokens, given.scaling) != (trained.tokens, trained.scaling));
+    if !asks_for_other && given != Some(trained) {
+        config.model.set_longer_context(Some(trained));
+        note(format!(
+            "lora.init_from: the run has {trained}, which its adapter was trained with"
+        ));
+    }
+}
+
 /// Applies `model.context_length`. If that changes nothing, it is removed, so that it invalidates nothing.
 fn extend_context(
     config: &mut RunConfig,
@@ -391,8 +417,7 @@ fn extend_context(
         note(format!(
             "model.context_length has no effect, because the model's own context has {own} tokens"
         ));
-        config.model.context_length = None;
-        config.model.rope_scaling = None;
+        config.model.set_longer_context(None);
     }
     text.config
         .extend_context(context)

@@ -61,6 +61,6 @@ pub use self::{
     sft::sft_examples,
     start::StartOptions,
     stopping::run_unless_stopped,
-    teacher::{TeacherError, check_teacher_model, prompt_prefixes},
+    teacher::{TeacherError, check_teacher_model},
     weight_type::{OccupiedGpu, widest_that_fits},
 };

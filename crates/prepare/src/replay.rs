@@ -11,7 +11,6 @@ pub enum MissingInput {
     Examples,
     Teacher,
     Seed,
-    Context,
 }
 
 impl fmt::Display for MissingInput {
@@ -20,7 +19,6 @@ impl fmt::Display for MissingInput {
             Self::Examples => "the examples that were trained on",
             Self::Teacher => "the teacher of that time",
             Self::Seed => "the run.seed of the initial adapter",
-            Self::Context => "the model.context_length and model.rope_scaling of that time",
         })
     }
 }
@@ -48,12 +46,6 @@ impl RecordedStep<'_> {
             || changes.iter().any(|one| is_other_teacher(one, was, is))
         {
             return Err(MissingInput::Teacher);
-        }
-        // The teacher's own prompt replaces a prefix that the learner only knows for the current prompts.
-        if was.teacher.system_prompt.is_some()
-            && self.stage.digests.dataset != current.digests.dataset
-        {
-            return Err(MissingInput::Examples);
         }
         Ok(())
     }

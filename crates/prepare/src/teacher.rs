@@ -1,14 +1,20 @@
-//! Validates the teacher for on-policy distillation (`[teacher]`) before any weights are loaded,
-//! and renders the teacher's own system prompt for context distillation.
+//! Validates the teacher for on-policy distillation (`[teacher]`) before any weights are loaded.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use tina_config::{PromptPrefixes, RunConfig, TeacherSection};
+use tina_config::{RunConfig, TeacherSection};
 use tina_data::{Dataset, Prompt, TeacherPromptError, TeacherPrompts};
 use tina_http_client::openai::{
     MissingKey, OpenAiServer, PromptedText, ServerError, TopTokensRequest,
 };
-use tina_model::{ChatMessage, ModelError, ModelSource, TextModel};
+use tina_model::{LongerContext, ModelError, ModelSource, TextModel};
+use tina_run::{
+    TeacherPromptRule,
+    folder::TEACHER_ADAPTER,
+    open::Origin,
+    provenance::ProvenanceError,
+    teacher_adapter::{TeacherAdapter, teacher_context},
+};
 
 /// The number of tokens, spread evenly over the vocabulary, that are compared with a teacher
 /// server's tokenizer.
@@ -27,6 +33,8 @@ const OTHER_VOCABULARY: &str = "the teacher has a different vocabulary than mode
 pub enum TeacherError {
     #[error("teacher.source: {0}")]
     Model(#[source] ModelError),
+    #[error("teacher.adapter: {0}")]
+    Provenance(#[source] ProvenanceError),
     #[error("teacher.source: {OTHER_VOCABULARY}")]
     ModelVocabulary,
     #[error(
@@ -110,6 +118,31 @@ fn open(source: &str) -> Result<TextModel, TeacherError> {
     tina_model::open_text(&source).map_err(TeacherError::Model)
 }
 
+/// Returns the context that a local teacher runs with. A run that has begun goes by its copy of the adapter.
+pub(crate) fn own_context(config: &RunConfig) -> Result<Option<LongerContext>, TeacherError> {
+    let copy = config.run_dir().join(TEACHER_ADAPTER);
+    let mut adapter = config.teacher.adapter.as_deref().map(Path::new);
+    if let Some(given) = adapter
+        && let Some(kept) = TeacherAdapter::read(&copy)
+        && TeacherAdapter::read(given).is_none_or(|given| given.digest == kept.digest)
+    {
+        adapter = Some(&copy);
+    }
+    teacher_context(adapter, config.model.longer_context()).map_err(TeacherError::Provenance)
+}
+
+/// Opens the model of a local teacher, which is the run's own without `teacher.source`.
+pub(crate) fn open_with_context(
+    config: &RunConfig,
+    context: Option<LongerContext>,
+) -> Result<TextModel, TeacherError> {
+    let source = config.teacher.source.as_ref();
+    let mut teacher = open(source.unwrap_or(&config.model.source))?;
+    let extended = teacher.config.extend_context(context);
+    extended.map_err(TeacherError::Model)?;
+    Ok(teacher)
+}
+
 /// Checks that a local teacher can read a sequence of `longest` tokens after its own system prompt.
 pub(crate) fn check_context(
     config: &RunConfig,
@@ -117,20 +150,15 @@ pub(crate) fn check_context(
     data: &Dataset,
     longest: usize,
 ) -> Result<(), TeacherError> {
-    let tokens = longest + prompt_prefixes(config, text)?.teacher.len();
     if !config.has_teacher() || config.teacher.url.is_some() {
         return Ok(());
     }
+    let context = own_context(config)?;
     let context = match &config.teacher.source {
-        Some(source) => {
-            let mut teacher = open(source)?.config;
-            let extended = teacher.extend_context(config.model.longer_context());
-            extended.map_err(TeacherError::Model)?;
-            teacher.max_positions
-        }
-        None => text.config.max_positions,
+        None if context == config.model.longer_context() => text.config.max_positions,
+        _ => open_with_context(config, context)?.config.max_positions,
     };
-    let tokens = tokens.max(longest_with_fields(config, text, data, longest, context));
+    let tokens = longest.max(longest_with_fields(config, text, data, longest, context));
     if tokens > context {
         return Err(TeacherError::Context { tokens, context });
     }
@@ -199,16 +227,19 @@ pub(crate) fn unprompted_note(
     config: &RunConfig,
     text: &TextModel,
     data: &Dataset,
+    origin: &Origin,
 ) -> Result<Option<String>, TeacherError> {
     // An environment writes its own prompts.
     if config.has_environment() {
         return Ok(None);
     }
 
-    let prefixes = prompt_prefixes(config, text)?;
+    let Some(rule) = TeacherPromptRule::new(config, text, origin)? else {
+        return Ok(None);
+    };
     let prompts = data.train();
     let missed = prompts
-        .filter(|prompt| !prompt.tokens.starts_with(&prefixes.policy))
+        .filter(|prompt| !rule.applies_to(&prompt.tokens))
         .count();
     Ok((missed > 0).then(|| {
         format!(
@@ -327,34 +358,4 @@ fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result
             source: Box::new(error),
         }),
     }
-}
-
-/// Renders the start of the prompt for the policy and for the teacher, for a run that gives the teacher its
-/// prompt as a prefix. `text` must have the run's chat template.
-pub fn prompt_prefixes(
-    config: &RunConfig,
-    text: &TextModel,
-) -> Result<PromptPrefixes, TeacherError> {
-    let Some(system) = &config.teacher.system_prompt else {
-        return Ok(PromptPrefixes::default());
-    };
-    let Some(template) = &text.chat else {
-        return Err(TeacherPromptError::NoChatTemplate.into());
-    };
-    let render = |system: Option<&str>| {
-        let system = system.map(ChatMessage::system);
-        let turns: Vec<_> = system.into_iter().chain([ChatMessage::user("?")]).collect();
-        let tokens = template
-            .render(&turns, true)
-            .and_then(|text_of| text.tokenizer.encode(&text_of));
-        tokens.map_err(TeacherPromptError::Model)
-    };
-    let mut policy = render(config.data.system_prompt.as_deref())?;
-    let mut teacher = render(Some(system))?;
-    // Remove the common suffix, which is everything after the system message.
-    let pairs = policy.iter().rev().zip(teacher.iter().rev());
-    let common = pairs.take_while(|(a, b)| a == b).count();
-    policy.truncate(policy.len() - common);
-    teacher.truncate(teacher.len() - common);
-    Ok(PromptPrefixes { policy, teacher })
 }

@@ -426,6 +426,7 @@ pub(super) mod tests {
             logprob_mismatch: Vec::new(),
             replaced: Vec::new(),
             advantages: Vec::new(),
+            arithmetic: None,
             groups: vec![
                 vec![scored(1.0, true, 4, stop), scored(0.0, true, 6, stop)],
                 vec![scored(1.0, true, 5, cut), scored(9.0, false, 5, stop)],
@@ -457,6 +458,7 @@ pub(super) mod tests {
             logprob_mismatch: Vec::new(),
             replaced: Vec::new(),
             advantages: Vec::new(),
+            arithmetic: None,
             groups: done.groups.clone(),
         };
         let resumed = step_record(resumed, &[], &context);

@@ -78,12 +78,12 @@ section! {
         #[range = 16..=1_000_000]
         max_tokens: u32 = 1024;
         /// Price of the judge's input tokens. It counts towards the run's cost and cost.budget_usd.
-        #[change = EachStart]
+        #[change = Bookkeeping]
         #[unit = "USD per million tokens"]
         #[range = 0.0..]
         input_price: f64 = 0.0;
         /// Price of the judge's output tokens.
-        #[change = EachStart]
+        #[change = Bookkeeping]
         #[unit = "USD per million tokens"]
         #[range = 0.0..]
         output_price: f64 = 0.0;

@@ -1,15 +1,22 @@
 //! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, and the links
 //! `latest` and `best`.
 
+mod lease;
+
 use std::{
-    collections::BTreeSet, fs, io, ops::ControlFlow, os::unix::fs::MetadataExt as _, path::PathBuf,
+    collections::BTreeSet,
+    fs, io,
+    ops::ControlFlow,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
-use tina_base::{Version, threads::BlockingWorker};
+use tina_base::{Version, digest::sha256, threads::BlockingWorker};
 use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tokio::sync::{mpsc::UnboundedSender, oneshot};
 
+pub use self::lease::AdapterLease;
 use crate::{
     atomic::{recover_folders, replace_folder},
     improvement::current_improvement,
@@ -25,16 +32,17 @@ pub struct RetentionPolicy {
     pub every: u64,
     /// The number of most recent adapters to keep.
     pub last: u64,
-    /// Each of these steps was the best one when its evaluation was superseded.
-    pub former_best: Vec<u64>,
+    /// These steps are kept in any case: each was the best one when its evaluation was superseded, or was
+    /// kept by the settings that it was trained with.
+    pub pinned: Vec<u64>,
 }
 
 impl RetentionPolicy {
     fn stale(&self, saved: &BTreeSet<u64>, best: Option<u64>) -> Vec<u64> {
         let older = saved.iter().rev().skip(self.last.max(1) as usize);
         let is_milestone = |step: u64| self.every > 0 && step.is_multiple_of(self.every);
-        let is_best = |step: u64| best == Some(step) || self.former_best.contains(&step);
-        let is_stale = |step: &u64| !is_milestone(*step) && !is_best(*step);
+        let is_pinned = |step: u64| best == Some(step) || self.pinned.contains(&step);
+        let is_stale = |step: &u64| !is_milestone(*step) && !is_pinned(*step);
         older.copied().filter(is_stale).collect()
     }
 }
@@ -71,6 +79,7 @@ pub enum AdapterChange {
 /// Writes adapters on a background thread.
 #[derive(Debug)]
 pub struct AdapterDir {
+    path: PathBuf,
     changes: UnboundedSender<AdapterChange>,
     thread: BlockingWorker,
 }
@@ -88,6 +97,7 @@ impl AdapterDir {
         fs::create_dir_all(&folder)?;
         recover_folders(&folder)?;
         links::restore(&folder)?;
+        let path = folder.clone();
         let mut writer = AdapterWriter {
             keeps_improvement: current_improvement(&folder).is_some(),
             opened: fs::File::open(&folder)?,
@@ -119,7 +129,15 @@ impl AdapterDir {
             ControlFlow::Break(())
         };
         let (changes, thread) = BlockingWorker::start("adapters", 1, write)?;
-        Ok(Self { changes, thread })
+        Ok(Self {
+            path,
+            changes,
+            thread,
+        })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Applies a change in the background.
@@ -149,6 +167,17 @@ pub(crate) fn name(step: u64) -> String {
     format!("{step:06}")
 }
 
+/// Returns the weights of `version`, if the folder `adapters` has them undamaged.
+pub fn read_intact(adapters: &Path, version: Version) -> Option<Vec<u8>> {
+    let weights = fs::read(adapters.join(name(version.step)).join(ADAPTER_WEIGHTS)).ok()?;
+    (sha256(&weights) == version.digest).then_some(weights)
+}
+
+fn has_files(folder: &Path, files: &[(&str, &[u8])]) -> bool {
+    let mut files = files.iter();
+    files.all(|(name, content)| fs::read(folder.join(name)).is_ok_and(|found| found == *content))
+}
+
 impl AdapterWriter {
     /// Fails if the run's folder has been moved, because another run may take its place.
     fn check_in_place(&self) -> io::Result<()> {
@@ -174,7 +203,7 @@ impl AdapterWriter {
             }
             AdapterChange::Save(version, bytes) => self.save(version, &bytes)?,
             AdapterChange::SetBest(step) => self.set_best(step)?,
-            AdapterChange::RetireBest => self.keep.former_best.extend(self.best.take()),
+            AdapterChange::RetireBest => self.keep.pinned.extend(self.best.take()),
             AdapterChange::LeaveImprovement => {
                 self.keeps_improvement = false;
                 self.point_to_saved(self.best)?;
@@ -191,7 +220,7 @@ impl AdapterWriter {
             }
         }
         for stale in self.keep.stale(&self.saved_steps()?, self.best) {
-            fs::remove_dir_all(self.folder.join(name(stale)))?;
+            lease::remove_unless_leased(&self.folder.join(name(stale)))?;
         }
         Ok(())
     }
@@ -207,7 +236,11 @@ impl AdapterWriter {
                 &provenance.into_json_with_digest(&version.digest)?,
             ),
         ];
-        replace_folder(&self.folder.join(name(step)), &files)?;
+        // Each start saves the newest adapter again. A server's lease is on the folder that is there.
+        let folder = self.folder.join(name(step));
+        if !has_files(&folder, &files) {
+            replace_folder(&folder, &files)?;
+        }
 
         if step >= self.newest_step {
             self.newest_step = step;
@@ -290,7 +323,7 @@ impl AdapterWriter {
 
 #[cfg(test)]
 mod tests {
-    use std::{os::unix::fs::symlink, path::Path};
+    use std::os::unix::fs::symlink;
 
     use super::*;
 
@@ -316,7 +349,7 @@ mod tests {
         let keep = RetentionPolicy {
             every: 4,
             last: 2,
-            former_best: Vec::new(),
+            pinned: Vec::new(),
         };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
@@ -344,12 +377,39 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_adapter_stays_for_as_long_as_it_is_served() {
+        let folder = tempfile::tempdir().unwrap();
+        let train = async |trained: &[u64]| {
+            let keep = RetentionPolicy {
+                every: 0,
+                last: 1,
+                pinned: Vec::new(),
+            };
+            let metadata = AdapterMetadata::default();
+            let failed = |error| panic!("{error}");
+            let opened = AdapterDir::open(folder.path().into(), metadata, keep, None, failed);
+            let adapter_dir = opened.unwrap();
+            for step in trained {
+                adapter_dir.change(save(*step, vec![*step as u8]));
+            }
+            adapter_dir.close().await;
+            steps(folder.path())
+        };
+
+        train(&[1]).await;
+        let lease = AdapterLease::take(&folder.path().join("000001"));
+        assert_eq!(train(&[1, 2, 3]).await, ["000001", "000003"]);
+        drop(lease);
+        assert_eq!(train(&[3, 4]).await, ["000004"]);
+    }
+
+    #[tokio::test]
     async fn without_an_evaluation_the_best_is_the_latest() {
         let folder = tempfile::tempdir().unwrap();
         let keep = RetentionPolicy {
             every: 0,
             last: 1,
-            former_best: Vec::new(),
+            pinned: Vec::new(),
         };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
@@ -377,7 +437,7 @@ mod tests {
         let keep = RetentionPolicy {
             every: 0,
             last: 5,
-            former_best: Vec::new(),
+            pinned: Vec::new(),
         };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
@@ -407,7 +467,7 @@ mod tests {
             let keep = RetentionPolicy {
                 every: 1,
                 last: 1,
-                former_best: Vec::new(),
+                pinned: Vec::new(),
             };
             let metadata = AdapterMetadata::default();
             AdapterDir::open(folder.path().into(), metadata, keep, best, |e| {
@@ -464,7 +524,7 @@ mod tests {
             let keep = RetentionPolicy {
                 every: 0,
                 last: 5,
-                former_best: Vec::new(),
+                pinned: Vec::new(),
             };
             AdapterDir::open(
                 folder.path().into(),

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use tina_config::{Mutability, SettingChange};
+use tina_config::SettingChange;
 use tina_proto::v1::RunChange;
 
 use crate::{
@@ -31,7 +31,7 @@ pub fn list(history: &SettingsHistory, forks: &[ForkPoint]) -> Vec<RunChange> {
         let mut settings = SettingChange::live_between(&was.config, &is.config);
         if fork.is_some() {
             // A fork doesn't inherit limits.
-            settings.retain(|change| change.rule().allowed != Mutability::Operational);
+            settings.retain(|change| change.rule().may_affect_results());
         }
 
         let mut changes: Vec<String> = settings.iter().map(ToString::to_string).collect();

@@ -54,3 +54,4 @@ pub use identity::RunIdentity;
 pub use program_identity::ProgramIdentity;
 pub use stop_requests::StopRequests;
 pub use tina_results::end::{EndReason, RunLifecycle, StopCause};
+pub use upgrade::teacher_prompts::TeacherPromptRule;

@@ -1,5 +1,6 @@
-//! Identifies the code that computes a run's rewards and advantages. The journal stores one for each start,
-//! step and evaluation, and whatever reuses a score compares it with the present one.
+//! Identifies the code that computes a run's rewards and advantages, and the data files that it reads. The
+//! journal stores one for each start, step and evaluation, and whatever reuses a score compares it with the
+//! present one.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! The sampling parameters of a run, in the form in which workers get them and the journal stores them.
 
 use tina_config::RunConfig;
+use tina_data::Prompt;
 use tina_proto::v1;
 
 /// Returns the parameters for training. `model_stop_ids` are the model's own stop tokens.
@@ -31,6 +32,15 @@ pub fn eval_sampling_params(config: &RunConfig, model_stop_ids: &[u32]) -> v1::S
         max_tokens: config.eval_max_tokens(),
         ..sampling_params(config, model_stop_ids)
     }
+}
+
+/// Returns `params` with the prompt's own grammar, if it has one.
+pub fn with_grammar(params: &v1::SamplingParams, prompt: Option<&Prompt>) -> v1::SamplingParams {
+    let mut params = params.clone();
+    if let Some(prompt) = prompt.filter(|prompt| !prompt.grammar.is_empty()) {
+        params.form.clone_from(&prompt.grammar);
+    }
+    params
 }
 
 #[cfg(test)]

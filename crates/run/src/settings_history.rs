@@ -102,6 +102,16 @@ impl SettingsHistory {
         self.stage_of(step).map(|stage| &stage.config)
     }
 
+    /// Returns the steps of earlier stages whose adapters those stages have kept with `run.keep_every`.
+    pub fn earlier_kept_steps(&self) -> Vec<u64> {
+        let mut kept = Vec::new();
+        for [stage, next] in self.stages.array_windows() {
+            let steps = stage.after_step + 1..=next.after_step;
+            kept.extend(steps.filter(|step| step.is_multiple_of(stage.config.run.keep_every)));
+        }
+        kept
+    }
+
     /// Makes `next` apply to all steps after its `after_step`.
     pub fn continue_with(&mut self, mut next: Stage) {
         // The learner may have an unrecorded step with the settings that are replaced here. A new stage

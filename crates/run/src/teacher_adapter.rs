@@ -7,19 +7,21 @@ use std::{
 };
 
 use tina_base::digest::{hex, sha256};
-use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
+use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LongerContext};
 
 use crate::{
     atomic::replace_folder,
     folder::{FolderError, TEACHER_ADAPTER},
     links::LINKS,
+    provenance::{PROVENANCE_FILE, Provenance, ProvenanceError},
 };
 
 /// The files of the adapter, as they were at one moment.
 pub struct TeacherAdapter {
     config: Vec<u8>,
     weights: Vec<u8>,
-    pub(crate) digest: String,
+    provenance: Option<Vec<u8>>,
+    pub digest: String,
 }
 
 impl fmt::Debug for TeacherAdapter {
@@ -35,6 +37,7 @@ impl TeacherAdapter {
         let weights = fs::read(folder.join(ADAPTER_WEIGHTS)).ok()?;
         Some(Self {
             config: fs::read(folder.join(ADAPTER_CONFIG)).ok()?,
+            provenance: fs::read(folder.join(PROVENANCE_FILE)).ok(),
             digest: hex(&sha256(&weights)),
             weights,
         })
@@ -46,12 +49,35 @@ impl TeacherAdapter {
         if Self::read(&copy).is_some_and(|kept| kept.digest == self.digest) {
             return Ok(());
         }
-        let files = [
+        let mut files = vec![
             (ADAPTER_CONFIG, &*self.config),
             (ADAPTER_WEIGHTS, &*self.weights),
         ];
+        files.extend(
+            self.provenance
+                .as_deref()
+                .map(|json| (PROVENANCE_FILE, json)),
+        );
         replace_folder(&copy, &files).map_err(|error| FolderError::file(&copy, &error))
     }
+}
+
+/// Returns the context of the teacher's model. That is the run's own, unless the teacher's `adapter` says
+/// that it was trained with another RoPE.
+pub fn teacher_context(
+    adapter: Option<&Path>,
+    of_run: Option<LongerContext>,
+) -> Result<Option<LongerContext>, ProvenanceError> {
+    let Some(adapter) = adapter else {
+        return Ok(of_run);
+    };
+    let trained = Provenance::context_in(adapter, of_run)?;
+    if !LongerContext::have_same_rope(trained, of_run) {
+        return Ok(trained);
+    }
+    // Without scaling, a context only limits the length.
+    let contexts = trained.into_iter().chain(of_run);
+    Ok(contexts.max_by_key(|context| context.tokens))
 }
 
 /// Returns the copy in `run_dir`, if a resume should use it in place of `given`. That is so if `given` is

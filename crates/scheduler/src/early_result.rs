@@ -1,8 +1,8 @@
 //! Lets the next step begin while the learner is still uploading the new adapter.
 //!
 //! The learner sends each result twice: as soon as it has the adapter's digest, and after the upload.
-//! If nothing that comes next needs the upload, the early result closes the step, and the second one
-//! only marks the policy as published. Otherwise the early one is ignored.
+//! If nothing that comes next needs the upload, and the run doesn't keep that adapter, the early result closes
+//! the step, and the second one only marks the policy as published. Otherwise the early one is ignored.
 //!
 //! Until the policy is published, only a worker that shares the learner's memory loads it, it isn't
 //! evaluated, and the run doesn't finish. If the learner dies before, its successor rebuilds the adapter
@@ -45,6 +45,10 @@ impl Scheduler {
     fn may_overlap_upload(&self, step: u64, learner: &Learner) -> bool {
         let is_halting = self.stop_request.is_some() || self.paused || self.is_held;
         if is_halting || step >= self.plan.steps || self.done.eval_is_planned_at(step, &self.plan) {
+            return false;
+        }
+        // After a crash, a learner that has gone on to the next step wouldn't deliver this adapter again.
+        if step.is_multiple_of(self.plan.keep_every) {
             return false;
         }
         if self.plan.stages.is_offline(step + 1) {

@@ -166,6 +166,11 @@ impl Scheduler {
         !self.is_between_rounds() || self.next_round().is_some()
     }
 
+    /// Whether the run was only resumed for the adapter of its last step. No limit cuts that short.
+    pub fn only_rebuilds(&self) -> bool {
+        self.plan.ends_after_rebuild.is_some()
+    }
+
     /// Ends a run that has done all that it is going to.
     pub(super) fn finish(&mut self) {
         self.halt(EndReason::Stopped(StopCause::Unknown));
@@ -177,7 +182,7 @@ impl Scheduler {
 
     /// Ends the run at once. The journal keeps the completions of its open steps. Unless `reason` is a
     /// failure, it only counts if it cuts work off that nobody had asked to stop.
-    fn halt(&mut self, reason: EndReason) {
+    pub(super) fn halt(&mut self, reason: EndReason) {
         // If no evaluation follows the last step, its lack of a signal shows only after the run's end.
         if self.end == Some(EndReason::Finished) && matches!(reason, EndReason::NoSignal(_)) {
             self.end = Some(reason);

@@ -305,8 +305,8 @@ impl Scheduler {
     }
 
     /// Handles a learner that holds an already recorded step, and has it replay the later ones. Its
-    /// arithmetic may give other adapters than the recorded ones. No step is discarded for that: only
-    /// the newest adapter is replaced.
+    /// arithmetic may give other adapters than the recorded ones. No step is discarded for that. The
+    /// learner takes the newest adapter if that is intact, and otherwise replaces it.
     fn take_known(&mut self, version: Version, probe: Vec<f32>) {
         let is_recorded = self.done.versions.get(version.step as usize) == Some(&version);
         if version.step < self.done.steps() && self.was_complete_at_start() {
@@ -318,6 +318,8 @@ impl Scheduler {
             self.fail(reason.to_owned());
         } else if version.step < self.done.steps() {
             self.send_replay();
+        } else if !is_recorded && let Some(recorded) = self.intact_version() {
+            self.restore_adapter(recorded);
         } else if !is_recorded {
             self.roll_back(version);
             self.adopt(version, Some(probe));
@@ -328,14 +330,38 @@ impl Scheduler {
         }
     }
 
+    /// Returns the newest recorded version, if the coordinator has its adapter.
+    fn intact_version(&self) -> Option<Version> {
+        let newest = *self.done.versions.last()?;
+        let is_intact = match &self.policy {
+            Some(policy) => policy.is_published,
+            None => self.plan.intact_adapter == Some(newest.digest),
+        };
+        is_intact.then_some(newest)
+    }
+
+    fn restore_adapter(&mut self, recorded: Version) {
+        let outcome = "the run keeps the recorded adapter, with the optimiser state of the replay";
+        self.warn_of_other_adapter(recorded.step, outcome);
+        if let Some(learner) = &self.learner {
+            self.out
+                .push(Command::RestoreAdapter(learner.stream, recorded));
+        }
+    }
+
     /// Replaces the newest version, and discards what was sampled with it.
     fn roll_back(&mut self, version: Version) {
-        self.out.push(Command::Warn(format!(
-            "replaying step {} gave an adapter that differs from the journal's, as it does with PyTorch, \
-             another processor or another release; the run continues with the new one",
-            version.step
-        )));
+        let outcome = "the recorded adapter is gone, so the run continues with the new one";
+        self.warn_of_other_adapter(version.step, outcome);
         self.discard_work_since(version);
+    }
+
+    /// The learner has failed instead if it had to compute the recorded bits.
+    fn warn_of_other_adapter(&mut self, step: u64, outcome: &str) {
+        self.out.push(Command::Warn(format!(
+            "replaying step {step} gave an adapter that differs from the journal's, as it may with another \
+             build, other numerics or micro-batches, a GPU, PyTorch or a teacher's server; {outcome}"
+        )));
     }
 
     /// Makes `version` the newest one, and discards its evaluation and all open steps.
@@ -554,6 +580,7 @@ impl Scheduler {
             record,
             logprob_mismatch: result.apart,
             advantages: result.advantages,
+            arithmetic: result.arithmetic,
             groups: batch.round.batch(),
             replaced: batch.round.replaced.into_values().collect(),
         })));

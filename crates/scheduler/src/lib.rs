@@ -300,6 +300,9 @@ impl Scheduler {
             let Some(version) = self.policy() else {
                 return;
             };
+            if let Some(reason) = self.plan.ends_after_rebuild.clone() {
+                return self.halt(reason);
+            }
             if self.workers.needs_dispatch && !self.next_step_is_offline_sft() {
                 self.request_loads(version);
             }

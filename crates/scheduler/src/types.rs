@@ -86,6 +86,13 @@ pub struct SchedulerPlan {
     /// The digest of the adapter that `adapters/latest` held when the coordinator started. A fork
     /// without steps of its own has none, so that it always rebuilds the checkpoint of its first step.
     pub saved_adapter: Option<[u8; 32]>,
+    /// The digest of the newest step's adapter, as the run's folder had it when the coordinator started.
+    pub intact_adapter: Option<[u8; 32]>,
+    /// The adapter of every n-th step stays on disk. 0 means none.
+    pub keep_every: u64,
+    /// This is set for a run that may not go on, but lacks the adapter of its last step. It ends for this
+    /// reason once the learner has rebuilt that.
+    pub ends_after_rebuild: Option<EndReason>,
     /// The number of steps that were done when the run's current settings took effect.
     pub settings_since: Option<u64>,
     /// Whether each sample is a multi-turn episode. An environment program runs it, and workers
@@ -216,6 +223,7 @@ pub struct StepDone {
     pub logprob_mismatch: Vec<v1::LogprobsApart>,
     /// The learner's advantage of each completion, in the order of the batch.
     pub advantages: Vec<f64>,
+    pub arithmetic: Option<v1::StepArithmetic>,
     /// The batch, with groups and completions in order.
     pub groups: Vec<Group>,
     /// The groups that dynamic sampling replaced, which weren't trained on.
@@ -280,6 +288,8 @@ pub enum Command {
     /// Resend a stored training batch, so that a learner that restarted from an older checkpoint
     /// can repeat a step. The version is the learner's current policy version.
     ReplayBatch(StreamId, Version),
+    /// Give the learner the recorded adapter of this version, because its replay has given another one.
+    RestoreAdapter(StreamId, Version),
     Score(Completion),
     /// Score all completions of a step or evaluation together. They are ordered by group.
     ScoreRound(Vec<Completion>),
@@ -290,7 +300,8 @@ pub enum Command {
     RecordStep(Box<StepDone>),
     RecordEval(Box<EvalDone>),
     /// Replace the newest policy version, and cancel and discard all work after it. The learner has refused
-    /// the next batch, or has repeated that version's step and got a different adapter.
+    /// the next batch, or has repeated that version's step and got a different adapter while the recorded one
+    /// is lost.
     Rollback(Version),
     /// Discard the completions of the steps after this one, because the learner has refused them.
     DiscardOpenSteps(u64),

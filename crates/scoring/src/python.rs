@@ -6,6 +6,7 @@
 //!   file's syntax tree.
 //! - `list_imports.py` finds the user's modules for `imports`, and `pinned_sources.py` gives every process
 //!   the same version of them.
+//! - `data_files.py` finds the files that those read, by the paths that `path_values.py` works out.
 //! - `list_rewards.py` describes the file for [`inspection`].
 
 pub(crate) mod imports;

@@ -13,9 +13,10 @@ use std::{
 
 use tina_base::{digest::Digest, threads};
 use tina_grammar::{Grammar, GrammarCompiler};
-use tina_model::{AdapterFolder, PositionLogProbs};
+use tina_model::{AdapterFolder, Decoder, PositionLogProbs};
 use tina_net::http::HttpError;
 use tina_proto::v1::{Completion, PolicyVersion, SamplingParams};
+use tina_run::adapters::AdapterLease;
 use tina_sampler::{
     Engine, EngineCommand, EngineOptions, EngineThread, Event, PolicyAdapter, Request,
 };
@@ -103,6 +104,8 @@ struct InFlight {
 pub struct EngineHandle {
     calls: EngineCalls,
     adapter: PolicyAdapter,
+    decoder: Arc<Decoder>,
+    _lease: Option<Arc<AdapterLease>>,
     served: Arc<ServedModel>,
     grammars: Arc<GrammarCompiler>,
     scoring: Arc<Semaphore>,
@@ -168,20 +171,33 @@ impl Engines {
         let permit = permit.map_err(HttpError::internal)?;
         let (served, low_latency) = (Arc::clone(&self.served), self.low_latency);
         let grammars = Arc::clone(&self.grammars);
+        let lease = folder.as_deref().and_then(AdapterLease::take);
         let loaded = threads::run_blocking(move || load(&served, grammars, folder, low_latency));
         let loaded = loaded.await.map_err(HttpError::internal)?;
-        let (engine, adapter) = loaded.map_err(HttpError::internal)?;
+        let LoadedEngine {
+            engine,
+            adapter,
+            decoder,
+        } = loaded.map_err(HttpError::internal)?;
         let engine = EngineThread::start(engine).map_err(HttpError::internal)?;
         let (calls, inbox) = mpsc::unbounded_channel();
         threads::spawn(drive(engine, inbox, permit));
         Ok(EngineHandle {
             calls,
             adapter,
+            decoder,
+            _lease: lease.map(Arc::new),
             served: Arc::clone(&self.served),
             grammars: Arc::clone(&self.grammars),
             scoring: Arc::clone(&self.scoring),
         })
     }
+}
+
+struct LoadedEngine {
+    engine: Engine,
+    adapter: PolicyAdapter,
+    decoder: Arc<Decoder>,
 }
 
 /// Loads an engine with the adapter in this folder. This blocks.
@@ -190,14 +206,16 @@ fn load(
     grammars: Arc<GrammarCompiler>,
     folder: Option<PathBuf>,
     low_latency: bool,
-) -> Result<(Engine, PolicyAdapter), Box<dyn Error + Send + Sync>> {
-    let decoder = &served.decoder;
+) -> Result<LoadedEngine, Box<dyn Error + Send + Sync>> {
+    let mut decoder = Arc::clone(&served.decoder);
     let adapter = match folder {
         None => PolicyAdapter::base(),
         Some(path) => {
             let folder = AdapterFolder::open(&path)?;
-            if let Some(run) = &served.run {
-                run.check_adapter(&path, &folder.weights)?;
+            if let Some(run) = &served.run
+                && let Some(own) = run.open_adapter(&path, &folder.weights)?
+            {
+                decoder = own;
             }
             let weights = folder.load(decoder.config(), decoder.device())?;
             PolicyAdapter::new(PolicyVersion::from_bytes(0, &folder.weights), weights)?
@@ -205,7 +223,7 @@ fn load(
     };
     let tokenizer = Arc::new(served.format.text.tokenizer.clone());
     let options = EngineOptions {
-        max_sequence_tokens: served.format.text.config.max_positions,
+        max_sequence_tokens: decoder.config().max_positions,
         slots: SLOTS,
         max_slots: MAX_SLOTS,
         kv_bytes: decoder.available_bytes().map(|bytes| bytes / 2),
@@ -216,9 +234,13 @@ fn load(
         grammars: Some(grammars),
         ..EngineOptions::new(tokenizer)
     };
-    let mut engine = Engine::new(Arc::clone(decoder), options)?.with_token_events();
+    let mut engine = Engine::new(Arc::clone(&decoder), options)?.with_token_events();
     engine.load_adapter(adapter.clone());
-    Ok((engine, adapter))
+    Ok(LoadedEngine {
+        engine,
+        adapter,
+        decoder,
+    })
 }
 
 /// Forwards requests to the engine, and the engine's events to the callers, until all handles to
@@ -370,10 +392,9 @@ impl EngineHandle {
     ) -> Result<Vec<PositionLogProbs>, HttpError> {
         let permit = Arc::clone(&self.scoring).acquire_owned().await;
         let permit = permit.map_err(HttpError::internal)?;
-        let (served, adapter) = (Arc::clone(&self.served), self.adapter.clone());
+        let (decoder, adapter) = (Arc::clone(&self.decoder), self.adapter.clone());
         let ranked = threads::run_blocking(move || {
             let _permit = permit;
-            let decoder = &served.decoder;
             decoder.top_log_probs(&tokens, first, count, adapter.weights())
         });
         let ranked = ranked.await.map_err(HttpError::internal)?;
@@ -442,6 +463,8 @@ mod tests {
         let engine = EngineHandle {
             calls,
             adapter: PolicyAdapter::base(),
+            decoder: Arc::clone(&served.decoder),
+            _lease: None,
             grammars: Arc::new(GrammarCompiler::new(&served.format.text)),
             served,
             scoring: Arc::new(Semaphore::new(1)),

@@ -5,14 +5,16 @@ use std::{
     error::Error,
     fmt,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError, Weak},
 };
 
+use tina_model::{Decoder, LongerContext};
 use tina_run::{
     RunIdentity,
+    adapters::AdapterLease,
     folder::CONFIG_FILE,
     journal::JournalError,
-    open::{Overrides, Run},
+    open::{Overrides, Run, RunAdapter},
     provenance::Provenance,
 };
 
@@ -33,12 +35,54 @@ pub(crate) enum FolderError {
 /// Loads whichever run is in the folder now. It blocks.
 type Reload = Arc<dyn Fn() -> Result<ServedModel, LoadError> + Send + Sync>;
 
+/// Loads the run's model with the context of this adapter. It blocks.
+type LoadDecoder = Arc<dyn Fn(&RunAdapter) -> Result<Decoder, LoadError> + Send + Sync>;
+
 /// The run from which a [`ServedModel`] was loaded.
 #[derive(Clone)]
 pub struct FollowedRun {
     pub folder: PathBuf,
     pub identity: RunIdentity,
     pub reload: Reload,
+    pub other_contexts: Arc<OtherContexts>,
+    /// This keeps the adapter that the server was started for.
+    pub lease: Option<Arc<AdapterLease>>,
+}
+
+/// The models for adapters that were trained with another RoPE than the served model has, as a fork's
+/// inherited ones may be. Each is loaded while an engine uses it.
+pub struct OtherContexts {
+    served: Option<LongerContext>,
+    load: LoadDecoder,
+    loaded: Mutex<Vec<(Option<LongerContext>, Weak<Decoder>)>>,
+}
+
+impl OtherContexts {
+    pub fn new(served: Option<LongerContext>, load: LoadDecoder) -> Self {
+        Self {
+            served,
+            load,
+            loaded: Mutex::default(),
+        }
+    }
+
+    /// Returns `None` if the served model suits the adapter.
+    fn decoder(&self, run: &Run, adapter: &RunAdapter) -> Result<Option<Arc<Decoder>>, LoadError> {
+        let context = run.context_of(adapter)?;
+        if LongerContext::have_same_rope(context, self.served) {
+            return Ok(None);
+        }
+
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        loaded.retain(|(_, decoder)| decoder.strong_count() > 0);
+        let known = loaded.iter().find(|(other, _)| *other == context);
+        if let Some(decoder) = known.and_then(|(_, decoder)| decoder.upgrade()) {
+            return Ok(Some(decoder));
+        }
+        let decoder = Arc::new((self.load)(adapter)?);
+        loaded.push((context, Arc::downgrade(&decoder)));
+        Ok(Some(decoder))
+    }
 }
 
 impl fmt::Debug for FollowedRun {
@@ -60,12 +104,13 @@ impl FollowedRun {
     }
 
     /// Verifies the adapter in `folder` as every other command does. It must also belong to the loaded
-    /// run, which may be replaced while a request waits for an engine. This function blocks.
-    pub(crate) fn check_adapter(
+    /// run, which may be replaced while a request waits for an engine. Returns the adapter's own model, if the
+    /// served one doesn't suit it. This function blocks.
+    pub(crate) fn open_adapter(
         &self,
         folder: &Path,
         weights: &[u8],
-    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+    ) -> Result<Option<Arc<Decoder>>, LoadError> {
         if let Some(loaded) = &self.identity.run_id
             && let Some(adapter) = Provenance::read(folder, weights)?
             && adapter.run_id != *loaded
@@ -78,7 +123,7 @@ impl FollowedRun {
             .into());
         }
         let run = Run::open(&self.folder, Overrides::default())?;
-        run.adapter(&std::path::absolute(folder)?.to_string_lossy())?;
-        Ok(())
+        let adapter = run.adapter(&std::path::absolute(folder)?.to_string_lossy())?;
+        self.other_contexts.decoder(&run, &adapter)
     }
 }

@@ -63,7 +63,7 @@ pub use corrections::{Correction, CorrectionError, CorrectionFormat};
 pub use corrections_file::{CorrectionsFile, CorrectionsFileError};
 pub use error::ApiError;
 pub use feedback::Feedback;
-pub use followed_run::FollowedRun;
+pub use followed_run::{FollowedRun, OtherContexts};
 pub use on_demand::lazy_model_router;
 pub use server::{serve, write_as_anthropic};
 pub use translation::ChatApi;

@@ -5,7 +5,7 @@ use tina_model::{PassShape, SharedAdapter};
 use tina_trainer::memory::max_pass_rows;
 
 use super::LearnerRun;
-use crate::teacher::Teacher;
+use crate::algorithm::teacher::Teacher;
 
 const F32: usize = size_of::<f32>();
 

@@ -174,10 +174,7 @@ fn a_recorded_step_is_replayed_whatever_its_sampler_did() {
     let mut run = trainer(settings());
     let mut wrong = sampled(&run);
     spoil(&mut wrong.groups, 2.0);
-    let recorded = RecordedSettings {
-        config: config(),
-        probe: Vec::new(),
-    };
+    let recorded = RecordedSettings::new(config());
     run.replay(&wrong, recorded, &Progress::default()).unwrap();
     assert_eq!(run.version.step, 1);
 }
@@ -190,10 +187,7 @@ fn adapters_are_kept_only_if_the_check_is_on_and_then_also_in_a_replay() {
         let mut run = trainer(settings);
         let mut config = config();
         config.algorithm.max_staleness = 2;
-        let recorded = RecordedSettings {
-            config,
-            probe: Vec::new(),
-        };
+        let recorded = RecordedSettings::new(config);
 
         run.replay(&sampled(&run), recorded, &Progress::default())
             .unwrap();

@@ -1,4 +1,5 @@
-//! Serializes a new adapter and uploads it to the coordinator, in the background.
+//! Serializes a new adapter and uploads it to the coordinator, in the background. After a replay, an adapter
+//! may also come the other way.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use tina_base::threads::run_blocking;
 use tina_metrics::{Metric, wire};
 use tina_net::adapters::{GrpcTransport, TransportError};
-use tina_proto::v1::learner_message::Message;
+use tina_proto::v1::{PolicyVersion, learner_message::Message};
 use tokio::time::Instant;
 use tracing::info;
 
@@ -64,13 +65,8 @@ impl Publisher {
         let upload = async move {
             let serialized = serializing.await.map_err(LearnerError::from)?;
             let file = serialized.map_err(LearnerError::from)?;
-            match adapters.publish(&version, &file).await {
-                Ok(()) => {}
-                Err(error @ (TransportError::GaveUp { .. } | TransportError::BadChunk { .. })) => {
-                    return Err(End::Lost(error.to_string()));
-                }
-                Err(error) => return Err(LearnerError::from(error).into()),
-            }
+            let published = adapters.publish(&version, &file).await;
+            published.map_err(end_of_session)?;
 
             if let Message::Ready(_) = message {
                 info!(version = %version.short(), "ready");
@@ -95,5 +91,28 @@ impl Publisher {
             });
         }
         published.message
+    }
+}
+
+pub(super) struct FetchedAdapter {
+    pub(super) version: PolicyVersion,
+    pub(super) weights: Vec<u8>,
+}
+
+pub(super) async fn fetch_adapter(
+    adapters: GrpcTransport,
+    version: PolicyVersion,
+) -> Result<FetchedAdapter, End> {
+    let weights = adapters.fetch(&version).await.map_err(end_of_session)?;
+    Ok(FetchedAdapter { version, weights })
+}
+
+/// A transfer that has broken off is worth another connection.
+fn end_of_session(error: TransportError) -> End {
+    match error {
+        TransportError::GaveUp { .. } | TransportError::BadChunk { .. } => {
+            End::Lost(error.to_string())
+        }
+        _ => LearnerError::from(error).into(),
     }
 }

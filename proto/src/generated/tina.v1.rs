@@ -31,13 +31,6 @@ pub struct RunSpec {
     /// Absolute path of the run's folder on the coordinator's machine.
     #[prost(string, tag = "5")]
     pub run_dir: ::prost::alloc::string::String,
-    /// For context distillation (teacher.system_prompt): the teacher sees each prompt with the prefix
-    /// `policy_beginning` replaced by `teacher_beginning`. Both are empty if it sees the same prompts
-    /// as the policy. TrainingGroup.teacher_prompts takes precedence.
-    #[prost(uint32, repeated, tag = "6")]
-    pub policy_beginning: ::prost::alloc::vec::Vec<u32>,
-    #[prost(uint32, repeated, tag = "7")]
-    pub teacher_beginning: ::prost::alloc::vec::Vec<u32>,
     /// The digest of each of eval.suites. If they change, an evaluation's groups stand for other prompts, so a
     /// worker must drop its samples.
     #[prost(string, repeated, tag = "60")]
@@ -941,6 +934,23 @@ pub struct StepResult {
     /// As in StepRecord, for the learner's metrics.
     #[prost(message, repeated, tag = "8")]
     pub other_metrics: ::prost::alloc::vec::Vec<MetricValue>,
+    /// Unset if repeating the step need not give the same bits, as on a GPU or with a teacher's server.
+    #[prost(message, optional, tag = "9")]
+    pub arithmetic: ::core::option::Option<StepArithmetic>,
+    /// The adapter is that of RestoreAdapter, so the optimizer's state isn't the one that it was trained with.
+    #[prost(bool, tag = "10")]
+    pub is_restored: bool,
+}
+/// How a step was computed. With equal values, the same batch on the same state gives the same adapter.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepArithmetic {
+    #[prost(string, tag = "1")]
+    pub build: ::prost::alloc::string::String,
+    /// As in DeviceInfo.
+    #[prost(string, tag = "2")]
+    pub numerics: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub micro_batch_tokens: u64,
 }
 /// A measured metric that has no field of its own.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1050,7 +1060,7 @@ pub struct StepMetrics {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LearnerCommand {
-    #[prost(oneof = "learner_command::Command", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "learner_command::Command", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub command: ::core::option::Option<learner_command::Command>,
 }
 /// Nested message and enum types in `LearnerCommand`.
@@ -1069,6 +1079,8 @@ pub mod learner_command {
         Stop(super::LearnerStop),
         #[prost(message, tag = "6")]
         SendAdapter(super::SendAdapter),
+        #[prost(message, tag = "7")]
+        RestoreAdapter(super::RestoreAdapter),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1111,6 +1123,12 @@ pub struct BeginStep {
     /// takes the learning rates, their schedule, the last step and the evaluation interval from it.
     #[prost(string, tag = "6")]
     pub updated_config: ::prost::alloc::string::String,
+    /// The version that a replayed step gave, and how it was computed. With the same arithmetic, the learner
+    /// fails if it gets another version.
+    #[prost(message, optional, tag = "7")]
+    pub replay_result: ::core::option::Option<PolicyVersion>,
+    #[prost(message, optional, tag = "8")]
+    pub replay_arithmetic: ::core::option::Option<StepArithmetic>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TrainingGroup {
@@ -1173,6 +1191,13 @@ pub struct SendAdapter {
     pub version: ::core::option::Option<PolicyVersion>,
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub gpu_links: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// A replay has given another adapter than the recorded one, which the coordinator still has. The learner
+/// fetches that, keeps its own optimizer state, and answers with LearnerReady.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreAdapter {
+    #[prost(message, optional, tag = "1")]
+    pub version: ::core::option::Option<PolicyVersion>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LearnerStop {

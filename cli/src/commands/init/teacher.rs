@@ -154,14 +154,14 @@ pub(super) fn check_held_out(teacher: &Teacher, config: &RunConfig, dataset: &Da
 
 /// Without a name, this takes the run's best adapter, or the latest one if it has no evaluation.
 fn from_run(folder: &Path, name: Option<AdapterName>) -> Result<Opened, Failure> {
-    let run = arguments::open_run(folder, None)?;
+    let mut run = arguments::open_run(folder, None)?;
     let best = folder.join(ADAPTERS).join(AdapterName::Best.to_string());
     let name = name.unwrap_or(if best.exists() {
         AdapterName::Best
     } else {
         AdapterName::Latest
     });
-    let adapter = arguments::adapter_folder(&run, name)?;
+    let adapter = arguments::use_adapter(&mut run, name)?;
     let mut model = run.open_text(&print_note)?;
     run.install_chat_template(&mut model)?;
 

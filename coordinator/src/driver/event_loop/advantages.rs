@@ -60,6 +60,7 @@ impl EventLoop {
     /// Whether the next step's advantages are unknown, so that its result couldn't be recorded.
     pub(super) fn lacks_next_advantages(&self) -> bool {
         let next = self.scheduler.steps_done() + 1;
-        self.advantage_function_of(next).is_some() && self.in_training.0 != next
+        let is_sent = (self.in_training.as_ref()).is_some_and(|batch| batch.step == next);
+        self.advantage_function_of(next).is_some() && !is_sent
     }
 }

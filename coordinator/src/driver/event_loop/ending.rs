@@ -79,6 +79,7 @@ impl EventLoop {
 
     pub(super) fn enforce_limit(&mut self) {
         if self.scheduler.end_reason().is_none()
+            && !self.scheduler.only_rebuilds()
             && let Some(budget) = self.reporter.budget(&self.scheduler)
             && let Some(decision) = StopPolicy::at_limit(&budget, self.standstill())
         {

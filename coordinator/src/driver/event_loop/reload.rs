@@ -15,10 +15,10 @@ use std::{
 
 use futures::future::OptionFuture;
 use tina_base::{RoundId, Version, threads};
+use tina_batch::Exploration;
 use tina_config::{CONFIG_FILE, ConfigSource, ENVIRONMENT_REWARD, RunConfig, SettingChange};
 use tina_data::Prompt;
 use tina_environment::Environment;
-use tina_exploration::Exploration;
 use tina_proto::v1;
 use tina_results::{Completion, Group};
 use tina_run::{
@@ -222,7 +222,7 @@ impl EventLoop {
         self.changes.reload = Some(Reload::AwaitingStep(programs));
         self.scheduler.hold();
         self.handle(Event::Tick);
-        // The run may end before the switch, and a resume can't tell that a program's data file was edited.
+        // The run may end before the switch, and a resume can't tell that a program's service has changed.
         self.write(JournalWrite::DiscardOpenSteps(step));
         self.switch_programs_if_due();
         Ok(message)
@@ -267,7 +267,7 @@ impl EventLoop {
         let results = self.results.clone();
         threads::spawn(async move {
             old_tasks.await;
-            let restored = tina_exploration::restore(&journal, &settings, &inputs).await;
+            let restored = Exploration::restore(&journal, &settings, &inputs).await;
             let _ = results.send(match restored {
                 Ok(exploration) => TaskResult::Reload(ReloadProgress::Switched(exploration)),
                 Err(error) => TaskResult::Failed(error.into()),

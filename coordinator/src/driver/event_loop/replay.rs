@@ -2,7 +2,12 @@
 //! scored again, and each step has the settings that it was trained with.
 
 use tina_base::{RoundId, Version, threads};
-use tina_prepare::replay::{MissingInput, RecordedStep};
+use tina_batch::{Exploration, ScoringInputs, StepInputs, StepMessages};
+use tina_prepare::{
+    TeacherError,
+    replay::{MissingInput, RecordedStep},
+};
+use tina_proto::v1::{self, learner_command::Command as ToLearner};
 use tina_results::Group;
 use tina_run::{
     journal::{JournalError, JournalReader, UnrecordedBatch, UpdateRecord},
@@ -11,39 +16,45 @@ use tina_run::{
 use tina_scheduler::StreamId;
 
 use super::{EventLoop, TaskResult};
-use crate::driver::batch::{self, StepBatch};
 
 /// A step's batch as the journal has it.
 #[derive(Debug)]
 pub(in crate::driver) struct StoredBatch {
     /// The recorded version that the step started from.
     version: Version,
+    /// The recorded version that the step gave.
+    result: Option<Version>,
     stage: Box<Stage>,
     groups: Vec<Group>,
-    record: BatchRecord,
-}
-
-#[derive(Debug)]
-enum BatchRecord {
-    Recorded(UpdateRecord),
-    Unrecorded(UnrecordedBatch),
+    record: Option<UpdateRecord>,
+    /// This is set if the record is missing or incomplete.
+    unrecorded: Option<UnrecordedBatch>,
 }
 
 impl StoredBatch {
     fn read(journal: &JournalReader, held: Version, stage: Stage) -> Result<Self, JournalError> {
         let step = held.step + 1;
         let digest = journal.adapter_digest(held.step)?.unwrap_or(held.digest);
+        let result = journal.adapter_digest(step)?;
         let groups = journal.trained_groups(step, &stage.config)?;
+        let record = journal.update(step)?;
         Ok(Self {
             version: Version { digest, ..held },
-            stage: Box::new(stage),
+            result: result.map(|digest| Version { step, digest }),
             groups: groups.into_iter().map(|group| group.completions).collect(),
-            record: match journal.update(step)? {
-                Some(record) => BatchRecord::Recorded(record),
-                None => BatchRecord::Unrecorded(UnrecordedBatch::read(journal, step)?),
-            },
+            unrecorded: UnrecordedBatch::read(journal, step, &stage.config, record.as_ref())?,
+            stage: Box::new(stage),
+            record,
         })
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ReplayError {
+    #[error("That needs {0}, which the run no longer has; restore its checkpoints")]
+    Missing(MissingInput),
+    #[error("That fails: {0}")]
+    Teacher(#[from] TeacherError),
 }
 
 impl EventLoop {
@@ -65,34 +76,38 @@ impl EventLoop {
         });
     }
 
-    pub(super) fn send_stored_batch(&mut self, stream: StreamId, stored: StoredBatch) {
-        let step = stored.version.step + 1;
-        let record = match self.record_to_replay(&stored) {
+    pub(super) fn send_stored_batch(&mut self, stream: StreamId, mut stored: StoredBatch) {
+        let record = match self.record_to_replay(&mut stored) {
             Ok(record) => record,
-            Err(missing) => {
+            Err(error) => {
+                let step = stored.version.step + 1;
                 return self.fail(format!(
-                    "step {step} has to be replayed, because the learner has no later checkpoint. That \
-                     needs {missing}, which the run no longer has; restore its checkpoints"
+                    "step {step} has to be replayed, because the learner has no later checkpoint. {error}"
                 ));
             }
         };
 
-        let (mut begin, groups) = batch::messages(record, &stored.groups, stored.version);
-        begin.replay_config = stored.stage.config.to_toml();
-        self.send_step(stream, step, begin, groups);
+        let mut messages = StepMessages::new(&record, &stored.groups, stored.version);
+        messages.begin.replay_config = stored.stage.config.to_toml();
+        messages.begin.replay_probe_tokens = record.probe_tokens;
+        messages.begin.replay_result = stored.result.map(Into::into);
+        messages.begin.replay_arithmetic = record.arithmetic.map(|arithmetic| *arithmetic);
+        self.send_step(stream, messages);
     }
 
-    fn record_to_replay(&mut self, stored: &StoredBatch) -> Result<UpdateRecord, MissingInput> {
+    /// Takes the step's record, and supplies what its release didn't store.
+    fn record_to_replay(&mut self, stored: &mut StoredBatch) -> Result<UpdateRecord, ReplayError> {
         let step = stored.version.step + 1;
         let current = self.settings.stages().last().unwrap_or(&stored.stage);
         let recorded = RecordedStep {
             step,
             stage: &stored.stage,
         };
-        recorded.check_teacher(current)?;
-        let unrecorded = match &stored.record {
-            BatchRecord::Recorded(record) => return Ok(record.clone()),
-            BatchRecord::Unrecorded(batch) => batch,
+        recorded
+            .check_teacher(current)
+            .map_err(ReplayError::Missing)?;
+        let Some(unrecorded) = &stored.unrecorded else {
+            return Ok(stored.record.take().unwrap_or_default());
         };
 
         // A script may resume with other rows. Without recorded SFT targets, those rows are used.
@@ -102,16 +117,34 @@ impl EventLoop {
             self.prompts.of_round(RoundId::train(step))
         } else {
             let prompts = unrecorded.prompts(&stored.stage, current, self.prompts.dataset());
-            prompts.ok_or(MissingInput::Examples)?
+            prompts.ok_or(ReplayError::Missing(MissingInput::Examples))?
         };
-        let batch = StepBatch {
+        let inputs = StepInputs {
+            step,
             config,
             params: self.prompts.params_of(config),
-            sft_schedule: &self.sft_schedule,
-            step,
             prompts,
             groups: &stored.groups,
+            sft_schedule: &self.sft_schedule,
+            teacher_prompts: self.teacher_prompts.as_ref(),
+            exploration: &Exploration::default(),
+            scoring: &ScoringInputs::default(),
+            probe_tokens: &self.shared.spec.probe_tokens,
         };
-        Ok(batch.record())
+        let Some(mut record) = stored.record.take() else {
+            return Ok(tina_batch::build(&inputs).map_err(TeacherError::from)?);
+        };
+        tina_batch::add_teacher_prompts(&inputs, &mut record).map_err(TeacherError::from)?;
+        Ok(record)
+    }
+
+    /// Has the learner fetch the recorded adapter, in place of the one that its replay gave.
+    pub(super) fn restore_adapter(&mut self, stream: StreamId, version: Version) {
+        if let Err(error) = self.policies.offer(version) {
+            return self.fail(error.to_string());
+        }
+        let version = Some(version.into());
+        let restore = v1::RestoreAdapter { version };
+        self.send_to_learner(stream, ToLearner::RestoreAdapter(restore));
     }
 }

@@ -3,14 +3,15 @@
 use std::{collections::VecDeque, mem::take, sync::Arc};
 
 use tina_base::threads;
+use tina_batch::{Exploration, ScoringInputs};
 use tina_config::RunConfig;
-use tina_data::{PromptFrame, SftSchedule, TeacherPrompts};
-use tina_exploration::{Exploration, ScoringInputs};
+use tina_data::{PromptFrame, SftSchedule};
 use tina_model::TextModel;
 use tina_prepare::TeacherError;
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
 use tina_run::{
+    TeacherPromptRule,
     folder::{FolderError, RunFolder},
     improvement::current_improvement,
     journal::{JournalReader, JournalWrite, ResumeState},
@@ -61,7 +62,7 @@ struct TrainingParts {
     settings: SettingsHistory,
     changes: LiveChanges,
     sft_schedule: SftSchedule,
-    teacher_prompts: Option<TeacherPrompts>,
+    teacher_prompts: Option<TeacherPromptRule>,
     caller: Option<Caller>,
     advantage_function: Option<AdvantageFunction>,
     exploration: Exploration,
@@ -110,13 +111,12 @@ impl ModeParts {
             programs: programs.identity.clone(),
             rows_digest: training.record.origin.rows_digest.clone(),
         };
-        let exploration =
-            tina_exploration::restore(journal, &history.settings, &scoring_inputs).await?;
+        let exploration = Exploration::restore(journal, &history.settings, &scoring_inputs).await?;
 
         let origin = &training.record.origin;
         let results = channels.results.clone();
         let adapters =
-            provenance::open_adapters(config, text, origin, folder, journal, resumed, results)
+            provenance::open_adapters(config, text, &training, folder, journal, resumed, results)
                 .await?;
         let events = channels.events.clone();
         let (trackers, tracker_tasks) =
@@ -124,10 +124,8 @@ impl ModeParts {
                 let _ = events.send(crate::RunEvent::Note(text)); // There may be no subscriber.
             });
 
-        let mut teacher_prompts = None;
-        if origin.fills_teacher_prompt {
-            teacher_prompts = TeacherPrompts::new(config, text).map_err(TeacherError::from)?;
-        }
+        let teacher_prompts =
+            TeacherPromptRule::new(config, text, origin).map_err(TeacherError::from)?;
         let initial_adapter = origin.initial_adapter.as_ref();
         let input_warnings = provenance::warnings(config, &training);
         Ok(Self {
@@ -260,7 +258,7 @@ impl EventLoop {
             program_watch: ProgramWatch::new(&programs),
             failures: FailureTracker::default(),
             controls: Controls::default(),
-            in_training: (0, Vec::new()),
+            in_training: None,
             tokenizer: Arc::new(text.tokenizer),
             max_tokens_limit: u32::try_from(room).unwrap_or(u32::MAX),
             unscored: Vec::new(),

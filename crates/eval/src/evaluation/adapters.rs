@@ -6,10 +6,14 @@ use tina_base::{Version, digest::sha256};
 use tina_config::{AdapterName, RunConfig, UnknownAdapter};
 use tina_coordinator::evaluation::{FixedPolicy, Weights, WeightsError};
 use tina_model::{
-    ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError,
+    ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LongerContext, LoraConfig, ModelConfig,
+    ModelError,
 };
 use tina_prepare::initial_policy::base_adapter;
-use tina_run::open::{BASE, Overrides, Run, RunAdapter, RunError, find_adapter, locate_run};
+use tina_run::{
+    open::{BASE, Overrides, Run, RunAdapter, RunError, find_adapter, locate_run},
+    provenance::Provenance,
+};
 
 use crate::EvalError;
 
@@ -29,6 +33,11 @@ pub enum AdapterError {
     Weights(#[from] WeightsError),
     #[error("an evaluation has only one base model; write `base`")]
     OtherBaseModel,
+    #[error(
+        "it was trained with another model.context_length than the adapter {0}, and an evaluation has only \
+         one model; evaluate them separately"
+    )]
+    OtherContext(String),
 }
 
 fn adapter_error(name: &str, source: impl Into<AdapterError>) -> EvalError {
@@ -84,6 +93,49 @@ fn find_one(
         Some(run) => run.select_adapter(&name, announce)?,
         None => Some(find_adapter(&name, &config.run_dir())?),
     })
+}
+
+/// Gives `config` and `run` the RoPE that the adapters were trained with, unless the user has chosen one.
+pub(super) fn use_their_context(
+    adapters: &[NamedAdapter],
+    config: &mut RunConfig,
+    run: Option<&mut Run>,
+) -> Result<(), EvalError> {
+    let mut first = None;
+    for (name, adapter) in adapters {
+        let Some(adapter) = adapter else {
+            continue;
+        };
+        let context = context_of(adapter, config, run.as_deref());
+        let context = context.map_err(|error| adapter_error(name, error))?;
+        let (other, _, others_context) = first.get_or_insert((name, adapter, context));
+        if !LongerContext::have_same_rope(context, *others_context) {
+            let conflict = AdapterError::OtherContext((*other).clone());
+            return Err(adapter_error(name, conflict));
+        }
+    }
+
+    if let Some((_, adapter, context)) = first
+        && !LongerContext::have_same_rope(context, config.model.longer_context())
+    {
+        config.model.set_longer_context(context);
+        if let Some(run) = run {
+            run.use_context_of(adapter)?;
+        }
+    }
+    Ok(())
+}
+
+fn context_of(
+    adapter: &RunAdapter,
+    config: &RunConfig,
+    run: Option<&Run>,
+) -> Result<Option<LongerContext>, RunError> {
+    match (run, config.model.longer_context()) {
+        (Some(run), _) => run.context_of(adapter),
+        (None, Some(chosen)) => Ok(Some(chosen)),
+        (None, None) => Ok(Provenance::context_in(&adapter.folder, None)?),
+    }
 }
 
 /// Returns the adapters in order, each with its display name. An adapter requested under two names

@@ -48,9 +48,9 @@ pub(super) fn of_evaluation(
                 "The adapter {name} was trained with {settings}, and is evaluated with other prompts."
             ));
         }
-        if let Some(settings) = adapter.missing_context(&subject.config) {
+        if let Some(settings) = adapter.other_context(&subject.config) {
             found.push(format!(
-                "The adapter {name} was trained with {settings}, and is evaluated without them."
+                "The adapter {name} was trained with {settings}, and is evaluated with another RoPE."
             ));
         }
     }

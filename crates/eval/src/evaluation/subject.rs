@@ -29,7 +29,7 @@ impl Subject {
         options: &EvaluationOptions,
         note: &ProgressCallback<'_>,
     ) -> Result<Self, EvalError> {
-        let run = match &options.run {
+        let mut run = match &options.run {
             Some(given) => {
                 let overrides = Overrides {
                     model: given.model.as_deref(),
@@ -39,8 +39,9 @@ impl Subject {
             }
             None => Run::of_config(&options.config)?,
         };
-        let config = run.as_ref().map_or(&options.config, Run::config).clone();
+        let mut config = run.as_ref().map_or(&options.config, Run::config).clone();
         let adapters = adapters::find(&options.adapters, &config, run.as_ref(), &options.announce)?;
+        adapters::use_their_context(&adapters, &mut config, run.as_mut())?;
         // A config's model has to be that of the run only if one of the run's adapters is evaluated.
         let mut found = adapters.iter().flat_map(|(_, adapter)| adapter);
         let is_of_run = options.run.is_some() || found.any(|adapter| adapter.is_own);

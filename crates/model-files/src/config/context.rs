@@ -1,9 +1,16 @@
 //! Extends a model's context beyond the length that its files state (`model.context_length`).
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
-use super::{ModelConfig, RopeScaling, rope::yarn_scale};
+use super::{Architecture, ModelConfig, RopeScaling, rope::yarn_scale};
 use crate::error::{Result, unsupported};
+
+/// Qwen3's `max_position_embeddings` adds room for a prompt to the context that the model was pretrained for.
+const QWEN3_MAX_POSITIONS: usize = 40_960;
+/// Qwen prescribes this `original_max_position_embeddings` for YaRN.
+const QWEN3_NATIVE_CONTEXT: usize = 32_768;
 
 /// How RoPE is adapted to a context that is longer than the model's own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,10 +35,58 @@ tina_config_schema::by_name!(
     ContextScaling::as_str
 );
 
+/// The original length from which YaRN extends a model that has no scaling of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum YarnFrom {
+    /// The context that the model was pretrained for.
+    Native,
+    MaxPositionEmbeddings,
+}
+
+impl YarnFrom {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Native => "native",
+            Self::MaxPositionEmbeddings => "max_position_embeddings",
+        }
+    }
+}
+
+tina_config_schema::by_name!(
+    YarnFrom,
+    [YarnFrom::Native, YarnFrom::MaxPositionEmbeddings],
+    YarnFrom::as_str
+);
+
+/// It is displayed as the config keys that give it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LongerContext {
     pub tokens: usize,
     pub scaling: ContextScaling,
+    pub yarn_from: YarnFrom,
+}
+
+impl LongerContext {
+    /// Whether a model computes the same with both contexts, wherever a sequence fits into both.
+    pub fn have_same_rope(one: Option<Self>, other: Option<Self>) -> bool {
+        let is_scaled = |context: &Self| context.scaling == ContextScaling::Yarn;
+        one.filter(is_scaled) == other.filter(is_scaled)
+    }
+}
+
+impl fmt::Display for LongerContext {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (tokens, scaling) = (self.tokens, self.scaling.as_str());
+        write!(
+            out,
+            "model.context_length = {tokens} and model.rope_scaling = {scaling:?}"
+        )?;
+        if self.scaling == ContextScaling::Yarn && self.yarn_from != YarnFrom::Native {
+            write!(out, " (model.yarn_from = {:?})", self.yarn_from.as_str())?;
+        }
+        Ok(())
+    }
 }
 
 impl ModelConfig {
@@ -54,13 +109,22 @@ impl ModelConfig {
         }
 
         if context.scaling == ContextScaling::Yarn {
-            self.rope_scaling = self.yarn_for(context.tokens)?;
+            self.rope_scaling = self.yarn_for(context)?;
         }
         self.max_positions = context.tokens;
         Ok(())
     }
 
-    fn yarn_for(&self, tokens: usize) -> Result<RopeScaling> {
+    fn original_context(&self, from: YarnFrom) -> usize {
+        let is_qwen3 =
+            self.architecture == Architecture::Qwen3 && self.max_positions == QWEN3_MAX_POSITIONS;
+        if is_qwen3 && from == YarnFrom::Native {
+            return QWEN3_NATIVE_CONTEXT;
+        }
+        self.max_positions
+    }
+
+    fn yarn_for(&self, context: LongerContext) -> Result<RopeScaling> {
         let mut scaling = self.rope_scaling.clone();
         if scaling == RopeScaling::None {
             scaling = RopeScaling::Yarn {
@@ -68,7 +132,7 @@ impl ModelConfig {
                 beta_fast: 32.0,
                 beta_slow: 1.0,
                 attention_factor: 1.0,
-                original_max_positions: self.max_positions,
+                original_max_positions: self.original_context(context.yarn_from),
             };
         }
         let RopeScaling::Yarn {
@@ -87,7 +151,7 @@ impl ModelConfig {
 
         // An attention factor that the model has chosen itself, as Ministral 3 has, is kept.
         let has_default_attention = (*attention_factor - yarn_scale(*factor, 1.0)).abs() < 1e-5;
-        *factor = factor.max(tokens as f32 / *original_max_positions as f32);
+        *factor = factor.max(context.tokens as f32 / *original_max_positions as f32);
         if has_default_attention {
             *attention_factor = yarn_scale(*factor, 1.0);
         }
@@ -117,7 +181,11 @@ mod tests {
 
     fn extended(file: &Value, tokens: usize, scaling: ContextScaling) -> Result<ModelConfig> {
         let mut model = read(file);
-        model.extend_context(Some(LongerContext { tokens, scaling }))?;
+        model.extend_context(Some(LongerContext {
+            tokens,
+            scaling,
+            yarn_from: YarnFrom::Native,
+        }))?;
         Ok(model)
     }
 
@@ -152,6 +220,33 @@ mod tests {
             ),
         ] {
             assert_eq!(extended(own, tokens, scaling).unwrap(), read(edited));
+        }
+    }
+
+    #[test]
+    fn qwen3_is_extended_from_the_length_that_qwen_prescribes() {
+        let qwen3 = |length: usize, scaling: Value| {
+            let fields = json!({
+                "model_type": "qwen3", "head_dim": 32, "max_position_embeddings": length,
+                "rope_scaling": scaling,
+            });
+            read(&file(&fields))
+        };
+        for (own, yarn_from, factor, original) in [
+            (40_960, YarnFrom::Native, 4.0, 32_768),
+            (40_960, YarnFrom::MaxPositionEmbeddings, 3.2, 40_960),
+            (65_536, YarnFrom::Native, 2.0, 65_536),
+        ] {
+            let mut model = qwen3(own, Value::Null);
+            let context = LongerContext {
+                tokens: 131_072,
+                scaling: ContextScaling::Yarn,
+                yarn_from,
+            };
+            model.extend_context(Some(context)).unwrap();
+
+            let yarn = json!({"type": "yarn", "factor": factor, "original_max_position_embeddings": original});
+            assert_eq!(model, qwen3(131_072, yarn));
         }
     }
 

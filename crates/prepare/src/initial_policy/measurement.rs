@@ -3,8 +3,8 @@
 //!
 //! The results are cached in a directory named by a hash of the settings and of the content of every
 //! input. Later runs and `tina try` with the same hash reuse the journal, and an interrupted
-//! measurement resumes. A run keeps its own copy, so that it resumes with the same examples even
-//! after a reward program was corrected.
+//! measurement resumes. A run keeps its own copy, so that it resumes with the same examples wherever
+//! its folder is.
 
 use std::{
     ffi::OsString,
@@ -199,17 +199,38 @@ pub struct ResultsCopy {
 }
 
 impl ResultsCopy {
-    pub fn write(&self, run_dir: &Path) -> Result<(), PrepareError> {
+    /// Makes `copies` the only results in the run's folder, because a run finds them by their examples.
+    pub fn write_all(copies: &[Self], run_dir: &Path) -> Result<(), PrepareError> {
+        if copies.is_empty() {
+            return Ok(());
+        }
         let folder = run_dir.join(PASS_RATES);
+        for copy in copies {
+            copy.write(&folder)?;
+        }
+
+        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+            let path = entry.path();
+            let is_results = path.extension().is_some_and(|extension| extension == "db");
+            if is_results && copies.iter().all(|copy| copy.name != entry.file_name()) {
+                fs::remove_file(&path).map_err(|error| FolderError::file(&path, &error))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&self, folder: &Path) -> Result<(), PrepareError> {
         let copy = folder.join(&self.name);
-        if copy.exists() {
+        if let (Ok(source), Ok(copy)) = (self.source.canonicalize(), copy.canonicalize())
+            && source == copy
+        {
             return Ok(());
         }
         let failed = |source| FolderError::file(&copy, &source);
         let missing = || FolderError::file(&self.source, &io::ErrorKind::NotFound.into());
 
         let fresh = copy.with_extension("new");
-        fs::create_dir_all(&folder).map_err(failed)?;
+        fs::create_dir_all(folder).map_err(failed)?;
         let results = JournalReader::open(&self.source)?.ok_or_else(missing)?;
         results.copy_to(&fresh)?;
         move_into_place(&fresh, &copy).map_err(failed)?;

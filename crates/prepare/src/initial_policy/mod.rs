@@ -13,7 +13,7 @@ pub use self::{
     measurement::{InitialPolicy, Measurement, ROUND, ResultsCopy},
     pass_rates::{
         PASS_RATE_SAMPLES, PassRates, TRIAL_EXAMPLES, TRIAL_SAMPLES, add_results, are_inherited,
-        best_completions, parts, trial_measurement,
+        are_outdated, best_completions, parts, trial_measurement,
     },
     teacher::TeacherPolicy,
 };

@@ -7,7 +7,7 @@ use tina_results::statistics::Tally;
 use tina_run::journal::JournalReader;
 
 use super::{InitialPolicy, Measurement, ROUND, ResultsCopy};
-use crate::PrepareError;
+use crate::{EarlierStart, Inputs, PrepareError};
 
 /// The number of examples that `tina try` samples, each `TRIAL_SAMPLES` times. A sample of this size
 /// is quick, and estimates fractions such as accuracy to within 15 percentage points.
@@ -25,6 +25,8 @@ pub struct PassRates {
     /// The fraction of correct completions for each prompt of [`Dataset::train`].
     pub rates: Vec<f64>,
     pub copies: Vec<ResultsCopy>,
+    /// Whether they replace the rates by which a resumed run has chosen its examples so far.
+    pub replace_earlier: bool,
     /// One completion per example, keyed by prompt tokens, if SFT uses the model's own completions
     /// (`sft.from`).
     pub answers: HashMap<Vec<u32>, SftExample>,
@@ -41,6 +43,31 @@ pub fn are_inherited(policy: InitialPolicy<'_>, data: &Dataset) -> Result<bool, 
         }
     }
     Ok(true)
+}
+
+/// Whether a resumed run has to measure its pass rates again, because their reward or the fields that it
+/// reads have changed. `policy` must have the run's own results. A run whose dataset has changed in another
+/// way is refused instead.
+pub fn are_outdated(
+    policy: InitialPolicy<'_>,
+    inputs: &Inputs,
+    earlier: &EarlierStart,
+) -> Result<bool, PrepareError> {
+    let mut has_changed = inputs.record.changed_rows_warning().is_some();
+    for part in parts(policy, &inputs.data)? {
+        has_changed |= part.is_inherited() && part.has_edited_reward()?;
+    }
+    if !has_changed {
+        return Ok(false);
+    }
+
+    let range = policy.run.data.pass_rate;
+    let (Some(range), Some(rates)) = (range, stored_rates(policy, &inputs.data)?) else {
+        return Ok(false);
+    };
+    let mut chosen = inputs.data.clone();
+    Ok(chosen.keep_pass_rates(&rates, range).is_ok()
+        && earlier.dataset_digest == Some(chosen.digest()))
 }
 
 /// Returns the pass rates, if that needs no sampling.

@@ -7,7 +7,7 @@ use tina_data::{Prompt, TeacherPrompts};
 use tina_model::{AdapterFolder, LoraConfig, TextModel};
 
 use super::{InitialAdapter, InitialPolicy, Measurement};
-use crate::{PrepareError, TeacherError, UnusableAdapter};
+use crate::{PrepareError, TeacherError, UnusableAdapter, teacher};
 
 pub struct TeacherPolicy {
     /// The run's config, with the teacher's model and adapter in place of the student's.
@@ -27,16 +27,17 @@ impl TeacherPolicy {
 
         let mut config = run.clone();
         let mut text = student.clone();
+        let context = teacher::own_context(run)?;
         if let Some(source) = config.teacher.source.take() {
-            let opened = source
-                .parse()
-                .and_then(|source| tina_model::open_text(&source));
-            text = opened.map_err(TeacherError::Model)?;
-            let extended = text.config.extend_context(run.model.longer_context());
-            extended.map_err(TeacherError::Model)?;
+            text = teacher::open_with_context(run, context)?;
             // In training, the teacher gets the student's prompts.
             text.set_chat(student.chat.clone());
             config.model.source = source;
+        } else if context != run.model.longer_context() {
+            text.config = teacher::open_with_context(run, context)?.config;
+        }
+        if context != run.model.longer_context() {
+            config.model.set_longer_context(context);
         }
 
         config.lora.init_from = config.teacher.adapter.take();

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use prost::Message as _;
-use rusqlite::Transaction;
+use rusqlite::{OptionalExtension as _, Transaction};
 use tina_base::{GroupId, RoundId};
 use tina_config::RunConfig;
 use tina_proto::v1;
@@ -42,6 +42,9 @@ pub struct UpdateRecord {
     /// The digest of the dataset's fields that rewards read.
     #[prost(string, tag = "7")]
     pub rows_digest: String,
+    /// This is set if a replay with the same arithmetic must give the step's adapter.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub arithmetic: Option<Box<v1::StepArithmetic>>,
 }
 
 impl UpdateRecord {
@@ -128,6 +131,19 @@ pub(super) fn write(
         &[&(step as i64), &record.encode_to_vec()],
     )?;
     delete_unused_replacements(db, step, &record.sampled_groups())
+}
+
+/// An adapter that another arithmetic has rebuilt is no longer what the recorded one gives.
+pub(super) fn forget_arithmetic(db: &Transaction<'_>, step: u64) -> rusqlite::Result<()> {
+    let find = "SELECT record FROM updates WHERE step = ?1";
+    let bytes: Option<Vec<u8>> = db
+        .query_row(find, [step as i64], |row| row.get(0))
+        .optional()?;
+    let Some(mut record) = bytes.and_then(|bytes| UpdateRecord::decode(&*bytes).ok()) else {
+        return Ok(());
+    };
+    record.arithmetic = None;
+    write(db, step, &record)
 }
 
 /// A group that a resumed run samples again may no longer need the replacement that dynamic sampling

@@ -162,6 +162,7 @@ fn roll_back(db: &Transaction<'_>, version: &Version) -> Result<()> {
     db.execute("DELETE FROM steps WHERE step > ?1", [step])?;
     db.execute("DELETE FROM evals WHERE step >= ?1", [step])?;
     delete_rounds(db, RoundId::eval(version.step))?;
+    updates::forget_arithmetic(db, version.step)?;
     // The step was recomputed and produced a different adapter, so update the policy version in the
     // step's record.
     let find = "SELECT record FROM steps WHERE step = ?1";

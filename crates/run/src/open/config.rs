@@ -26,7 +26,7 @@ pub fn parse_config(
 
 /// Parses the `config.toml` of the run in `run_dir`, as [`RunConfig::from_toml`] does.
 pub fn parse_stored_config(text: &str, run_dir: &Path) -> Result<RunConfig, ConfigError> {
-    let upgraded = upgrade::config::text(text, run_dir);
+    let upgraded = upgrade::config::whole(text, run_dir);
     RunConfig::from_toml(upgraded.as_deref().unwrap_or(text))
 }
 

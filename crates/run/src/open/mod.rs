@@ -7,6 +7,7 @@
 //! - `origin` is what a run records when it starts, with the commits of `hub_commits`.
 //! - `base_model` verifies the weights and the tokenizer, `adapters` finds and verifies adapters,
 //!   and `held_out` returns the held-out examples.
+//! - `context` gives the base model the context that an adapter was trained with.
 //! - `adapter_template` finds the chat template of an adapter from elsewhere.
 //! - [`overlap`] finds evaluated prompts that an adapter was trained on.
 
@@ -14,6 +15,7 @@ mod adapter_template;
 mod adapters;
 mod base_model;
 mod config;
+mod context;
 mod held_out;
 mod hub_commits;
 mod origin;
@@ -85,6 +87,8 @@ pub struct Run {
     config: RunConfig,
     /// Whether the user named the base model. It may then differ from the run's, with a warning.
     is_model_named: bool,
+    /// Whether the user chose the context. It then applies to every adapter.
+    is_context_named: bool,
     /// Whether the user's settings select the same held-out examples as the run's did.
     has_own_split: bool,
     /// Whether the user has left the chat template to the run.
@@ -112,6 +116,8 @@ impl Run {
         let config = load_stored_config(folder, &sets)?;
         let mut run = Self::with_config(folder, config)?;
         run.is_model_named = config::is_set(&sets, "model.source");
+        let mut context_keys = context::CONTEXT_KEYS.iter();
+        run.is_context_named = context_keys.any(|key| config::is_set(&sets, key));
         run.has_own_template = run.config.data.chat && !config::is_set(&sets, "data.chat_template");
 
         let template = std::path::absolute(folder.join(CHAT_TEMPLATE_FILE));
@@ -142,6 +148,8 @@ impl Run {
         Ok(Self {
             folder: folder.to_owned(),
             is_model_named: config.model.source != stored_config.model.source,
+            is_context_named: config.model.context_length.is_some()
+                && config.model.context_length != stored_config.model.context_length,
             has_own_split: config.data == stored_config.data
                 && config.held_out_seed() == stored_config.held_out_seed(),
             has_own_template: false,

@@ -292,10 +292,10 @@ impl RunRecord {
             .origin
             .initial_adapter
             .as_ref()?
-            .missing_context(config)?;
+            .other_context(config)?;
         Some(format!(
-            "The adapter of lora.init_from was trained with {settings}. To give it the same model, set these \
-             keys."
+            "The adapter of lora.init_from was trained with {settings}, and model.context_length now gives \
+             it another RoPE. To keep the model that it was trained on, remove that key."
         ))
     }
 

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tina_model_files::LongerContext;
-
 use super::{PromptHash, PromptSet, Provenance};
+use crate::settings_history::SettingsHistory;
 
 #[derive(Debug, Default)]
 pub struct TrainingHistory {
@@ -13,7 +12,8 @@ pub struct TrainingHistory {
     pub tokenizer_digest: Option<String>,
     pub chat_template_sha256: Option<String>,
     pub prompt_settings: BTreeMap<String, String>,
-    pub longer_context: Option<LongerContext>,
+    /// A fork may have another context than the steps that it has inherited.
+    pub settings: SettingsHistory,
     pub end_token: Option<String>,
     /// The prompts that the adapter of `lora.init_from` was trained on.
     pub inherited: PromptSet,
@@ -25,13 +25,14 @@ impl TrainingHistory {
     pub fn provenance_after(&self, step: u64) -> Provenance {
         let steps = self.prompts_by_step.range(..=step);
         let own = steps.flat_map(|(_, prompts)| prompts).copied();
+        let config = self.settings.config_of(step);
         Provenance {
             run_id: self.run_id.clone(),
             model_digest: self.model_digest.clone(),
             tokenizer_digest: self.tokenizer_digest.clone(),
             chat_template_sha256: self.chat_template_sha256.clone(),
             prompt_settings: self.prompt_settings.clone(),
-            longer_context: self.longer_context,
+            longer_context: config.and_then(|config| config.model.longer_context()),
             end_token: self.end_token.clone(),
             prompts: self.inherited.iter().chain(own).collect(),
         }

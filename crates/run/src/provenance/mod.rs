@@ -17,7 +17,7 @@ pub use self::{
     history::TrainingHistory,
     prompt_set::{PromptHash, PromptSet},
 };
-use crate::journal::JournalError;
+use crate::{journal::JournalError, upgrade};
 
 pub const PROVENANCE_FILE: &str = "tina_provenance.json";
 
@@ -58,6 +58,14 @@ struct ProvenanceFile {
     provenance: Provenance,
 }
 
+impl ProvenanceFile {
+    fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        let mut file = serde_json::from_slice(json)?;
+        upgrade::provenance::complete(&mut file);
+        serde_json::from_value(file)
+    }
+}
+
 /// Returns the keys of `config` that put text around each question, unless they have their defaults.
 pub fn prompt_settings(config: &RunConfig) -> BTreeMap<String, String> {
     let data = &config.data;
@@ -75,7 +83,7 @@ pub fn prompt_settings(config: &RunConfig) -> BTreeMap<String, String> {
 
 /// Rewrites the content of [`PROVENANCE_FILE`] for a fork that inherits the adapter.
 pub(crate) fn with_run_id(json: &[u8], run_id: &str) -> io::Result<Vec<u8>> {
-    let mut file: ProvenanceFile = serde_json::from_slice(json)?;
+    let mut file = ProvenanceFile::parse(json)?;
     run_id.clone_into(&mut file.provenance.run_id);
     Ok(serde_json::to_vec_pretty(&file)?)
 }
@@ -90,23 +98,31 @@ impl Provenance {
         (!missing.is_empty()).then(|| missing.join(" and "))
     }
 
-    /// Returns the settings of training's longer context, if `config` has none.
-    pub fn missing_context(&self, config: &RunConfig) -> Option<String> {
-        if config.model.context_length.is_some() {
+    /// Describes the context of training, if `config` gives the model another RoPE.
+    pub fn other_context(&self, config: &RunConfig) -> Option<String> {
+        if LongerContext::have_same_rope(self.longer_context, config.model.longer_context()) {
             return None;
         }
-        let LongerContext { tokens, scaling } = self.longer_context?;
-        Some(format!(
-            "model.context_length = {tokens} and model.rope_scaling = {:?}",
-            scaling.as_str()
-        ))
+        Some(match self.longer_context {
+            Some(context) => context.to_string(),
+            None => "no model.context_length".to_owned(),
+        })
+    }
+
+    /// Returns the context that the adapter in `folder` was trained with, or `unknown` if it doesn't say.
+    pub fn context_in(
+        folder: &Path,
+        unknown: Option<LongerContext>,
+    ) -> Result<Option<LongerContext>, ProvenanceError> {
+        let provenance = Self::read_folder(folder)?;
+        Ok(provenance.map_or(unknown, |provenance| provenance.longer_context))
     }
 
     /// Returns what is known about the adapter in `folder`, or `None` if Tina didn't train it.
     pub fn find(folder: &Path) -> Result<Option<Self>, ProvenanceError> {
         match Self::read_folder(folder)? {
             Some(recorded) => Ok(Some(recorded)),
-            None => crate::upgrade::provenance::reconstruct(folder),
+            None => upgrade::provenance::reconstruct(folder),
         }
     }
 
@@ -128,8 +144,7 @@ impl Provenance {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(failed(error.to_string())),
         };
-        let file: ProvenanceFile =
-            serde_json::from_slice(&json).map_err(|error| failed(error.to_string()))?;
+        let file = ProvenanceFile::parse(&json).map_err(|error| failed(error.to_string()))?;
         Ok((file.adapter_sha256 == hex(&sha256(weights))).then_some(file.provenance))
     }
 
@@ -185,5 +200,14 @@ mod tests {
         let provenance: Provenance = serde_json::from_str(json).unwrap();
         assert!(provenance.prompts.contains(PromptHash::new("abc")));
         assert!(!provenance.prompts.contains(PromptHash::new("abd")));
+    }
+
+    #[test]
+    fn a_stored_adapter_keeps_its_scaling() {
+        let json = br#"{"adapter_sha256": "", "run_id": "r-1", "prompts": "",
+            "longer_context": {"tokens": 65536, "scaling": "yarn"}}"#;
+        let stored = ProvenanceFile::parse(json).unwrap().provenance;
+        let yarn_from = stored.longer_context.unwrap().yarn_from;
+        assert_eq!(yarn_from.as_str(), "max_position_embeddings");
     }
 }

@@ -1,5 +1,6 @@
 //! Journals before schema 7 don't record what a step was trained on. Its batch is rebuilt from its
-//! prompts and completions, and from the dataset where those don't suffice.
+//! prompts and completions, and from the dataset where those don't suffice. Later ones first recorded
+//! it without the teacher's prompts, which are added in the same way.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,7 +9,7 @@ use tina_config::{RunConfig, SettingChange};
 use tina_data::{Dataset, Prompt};
 
 use crate::{
-    journal::{JournalError, JournalReader, PromptRow},
+    journal::{JournalError, JournalReader, PromptRow, UpdateRecord},
     settings_history::Stage,
 };
 
@@ -21,7 +22,7 @@ const OF_EXAMPLES: [&str; 5] = [
     "sampling.tool_schemas",
 ];
 
-/// What the journal has of a step without an [`UpdateRecord`](crate::journal::UpdateRecord).
+/// What the journal has of a step without a complete [`UpdateRecord`].
 #[derive(Debug)]
 pub struct UnrecordedBatch {
     step: u64,
@@ -29,16 +30,34 @@ pub struct UnrecordedBatch {
 }
 
 impl UnrecordedBatch {
-    pub fn read(journal: &JournalReader, step: u64) -> Result<Self, JournalError> {
+    /// Returns `None` if the step's `record` has all that a replay needs. `config` is that of the step.
+    pub fn read(
+        journal: &JournalReader,
+        step: u64,
+        config: &RunConfig,
+        record: Option<&UpdateRecord>,
+    ) -> Result<Option<Self>, JournalError> {
+        if let Some(record) = record {
+            let mut groups = record.groups.iter();
+            let has_teacher_prompts = groups.any(|group| !group.teacher_prompts.is_empty());
+            if has_teacher_prompts || !config.gives_teacher_prompts(step) {
+                return Ok(None);
+            }
+        }
         let rows = journal.prompts(RoundId::train(step))?;
-        Ok(Self { step, rows })
+        Ok(Some(Self { step, rows }))
     }
 
-    /// The rows have neither SFT targets nor the constraints of single examples. `config` is that of the step.
+    /// The rows have neither SFT targets, nor the constraints of single examples, nor the fields for a
+    /// teacher's prompt. `config` is that of the step.
     pub fn needs_examples(&self, config: &RunConfig) -> bool {
         let has_constraints =
             config.data.constraint_field.is_some() || config.sampling.tool_schemas;
-        config.is_offline_sft_step(self.step) || has_constraints && !config.has_environment()
+        let system_prompt = config.teacher.system_prompt.as_ref();
+        let has_placeholders = system_prompt.is_some_and(|text| text.contains('{'));
+        config.is_offline_sft_step(self.step)
+            || has_constraints && !config.has_environment()
+            || has_placeholders
     }
 
     /// Returns the prompts by their group's number, for a step that was trained in `stage`. Returns `None` if
@@ -49,6 +68,12 @@ impl UnrecordedBatch {
         current: &Stage,
         data: &Dataset,
     ) -> Option<BTreeMap<u32, Arc<Prompt>>> {
+        // The teacher's prompts are made with the run's current prompt format.
+        let has_other_data = stage.digests.dataset != current.digests.dataset;
+        if has_other_data && stage.config.gives_teacher_prompts(self.step) {
+            return None;
+        }
+
         let mut prompts = BTreeMap::new();
         if !self.needs_examples(&stage.config) {
             for row in self.rows.iter().cloned() {
@@ -59,9 +84,7 @@ impl UnrecordedBatch {
         }
 
         let changes = SettingChange::between(&stage.config, &current.config);
-        if stage.digests.dataset != current.digests.dataset
-            || changes.iter().any(|one| OF_EXAMPLES.contains(&&*one.key))
-        {
+        if has_other_data || changes.iter().any(|one| OF_EXAMPLES.contains(&&*one.key)) {
             return None;
         }
         let planned = data.prompts_of_step(self.step);

@@ -7,8 +7,8 @@ use toml::Table;
 
 use super::names::rename_path;
 
-/// Earlier releases stored these even if nobody set them. Users aren't told to repeat a value that
-/// would be derived again.
+/// Earlier releases stored these even if nobody set them. A value that would be derived again is no
+/// choice, so it follows another `run.steps`.
 const SCHEDULE_KEYS: [&str; 2] = ["learner.schedule_steps", "learner.warmup_steps"];
 
 /// The default of this key was 1 in earlier releases. It has none now.
@@ -46,12 +46,11 @@ pub(super) fn infer(config: &RunConfig, in_files: &[String], derived_rates: &[St
     for path in paths_in(chosen.clone()) {
         let is_default_schedule =
             SCHEDULE_KEYS.contains(&&*path) && completed(&without(&chosen, &path)) == expected;
-        let origin = if has(in_files, &path) || is_default_schedule {
-            SettingOrigin::File
-        } else {
-            SettingOrigin::Override
-        };
-        origins.insert(path, origin);
+        if has(in_files, &path) {
+            origins.insert(path, SettingOrigin::File);
+        } else if !is_default_schedule {
+            origins.insert(path, SettingOrigin::Override);
+        }
     }
 
     let mut choices = Choices::default();

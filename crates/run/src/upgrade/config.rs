@@ -3,16 +3,26 @@
 use std::path::Path;
 
 use tina_config::{FrozenPolicy, ResampleOn, value_at};
+use tina_model_files::YarnFrom;
 use toml::{Table, Value};
 
 use super::{
     names::{rename_keys, rename_path, tables_of},
-    test_script,
+    settings, test_script,
 };
-use crate::{journal::UNSET, open::owning_run};
+use crate::{
+    folder::JOURNAL_FILE,
+    journal::{JournalReader, UNSET},
+    open::owning_run,
+};
 
 /// Every release up to 5abd0f2f has stored this key in each config.
 const RANK_TRANSPORT: &str = "learner.rank_transport";
+
+const CONTEXT_LENGTH: &str = "model.context_length";
+
+/// YaRN started from this length before a key said so.
+pub(super) const UNRECORDED_YARN_FROM: YarnFrom = YarnFrom::MaxPositionEmbeddings;
 
 /// The section and name of each config key that has been removed from Tina.
 const RETIRED_KEYS: [[&str; 2]; 3] = [
@@ -43,10 +53,35 @@ pub(crate) fn file(path: &Path, text: &str) -> Option<String> {
         test_script::replace_rewards(&mut safe, &folder);
         return (safe != config).then(|| safe.to_string());
     }
-    Some(table(config, &folder)?.to_string())
+    // A context that the user has added to the file gets today's scaling.
+    if value_at(&config, CONTEXT_LENGTH).is_some() && had_context(&folder) == Some(false) {
+        return self::text(text, &folder);
+    }
+    whole(text, &folder)
 }
 
-/// Upgrades a config or a fingerprint of the run in `run_dir`. Returns `None` if it is up to date.
+/// Returns `None` if the run has no readable journal.
+fn had_context(run_dir: &Path) -> Option<bool> {
+    let journal = JournalReader::open(&run_dir.join(JOURNAL_FILE)).ok()??;
+    let latest = settings::stages(&journal, run_dir).ok()?.pop()?;
+    Some(value_at(&latest.config.parse().ok()?, CONTEXT_LENGTH).is_some())
+}
+
+/// Upgrades a config in which the run in `run_dir` has filled in all derived keys. Returns `None` if it is
+/// up to date.
+pub(crate) fn whole(text: &str, run_dir: &Path) -> Option<String> {
+    let stored: Table = text.parse().ok()?;
+    let mut config = table(stored.clone(), run_dir).unwrap_or_else(|| stored.clone());
+    if let Some(Value::Table(model)) = config.get_mut("model")
+        && model.contains_key("context_length")
+    {
+        let former = UNRECORDED_YARN_FROM.as_str();
+        model.entry("yarn_from").or_insert(former.into());
+    }
+    (config != stored).then(|| config.to_string())
+}
+
+/// Upgrades the given keys or the fingerprint of the run in `run_dir`. Returns `None` if it is up to date.
 pub(crate) fn text(text: &str, run_dir: &Path) -> Option<String> {
     Some(table(text.parse().ok()?, run_dir)?.to_string())
 }
@@ -183,6 +218,16 @@ mod tests {
 
         assert_eq!(policies(&parse(keys)), [FrozenPolicy::Initial; 2]);
         assert_eq!(parse(keys).algorithm.resample_on, ResampleOn::Accuracy);
+    }
+
+    #[test]
+    fn a_stored_context_keeps_its_scaling() {
+        let yarn_from = |keys: &str| parse(keys).model.yarn_from;
+        let length = "model.context_length = 65536\n";
+        assert_eq!(yarn_from(length), Some(YarnFrom::MaxPositionEmbeddings));
+        let stated = format!("{length}model.yarn_from = 'native'");
+        assert_eq!(yarn_from(&stated), Some(YarnFrom::Native));
+        assert_eq!(yarn_from(""), None);
     }
 
     #[test]

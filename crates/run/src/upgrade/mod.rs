@@ -8,6 +8,7 @@
 //! - `config` upgrades configs and fingerprints, with the keys of `names` and the reward of `test_script`.
 //!   `settings` upgrades their history, and `choices` infers who chose each setting.
 //! - `readers` has the rules by which each release read datasets, and `examples` finds those of a run.
+//! - `teacher_prompts` has the rule by which earlier releases gave a teacher its system message.
 //! - `origin`, `stop_tokens`, `held_out`, `provenance` and `working_folder` supply or correct the records
 //!   of these names.
 
@@ -25,5 +26,6 @@ pub(crate) mod schema;
 pub(crate) mod settings;
 pub(crate) mod stop_tokens;
 pub(crate) mod stored_step;
+pub(crate) mod teacher_prompts;
 mod test_script;
 pub(crate) mod working_folder;

@@ -19,5 +19,8 @@ pub(crate) fn parse(json: &str) -> serde_json::Result<Origin> {
     }
     origin.entry("model_config").or_insert(json!({}));
     origin.entry("fills_teacher_prompt").or_insert(false.into());
+    if let Some(provenance) = origin.get_mut("initial_adapter") {
+        super::provenance::complete(provenance);
+    }
     serde_json::from_value(origin.into())
 }

@@ -6,13 +6,24 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use serde_json::{Value, json};
 use tina_base::RoundId;
 
+use super::config::UNRECORDED_YARN_FROM;
 use crate::{
     folder::{ADAPTERS, JOURNAL_FILE},
     journal::JournalReader,
     provenance::{PromptHash, Provenance, ProvenanceError},
 };
+
+/// Adds what the provenance file of an earlier release lacks.
+pub(crate) fn complete(file: &mut Value) {
+    if let Some(Value::Object(context)) = file.get_mut("longer_context") {
+        context
+            .entry("yarn_from")
+            .or_insert(json!(UNRECORDED_YARN_FROM));
+    }
+}
 
 /// Follows `lora.init_from` from run to run, and collects the prompts that each of them trained on.
 pub(crate) fn reconstruct(adapter: &Path) -> Result<Option<Provenance>, ProvenanceError> {

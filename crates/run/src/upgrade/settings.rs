@@ -34,7 +34,7 @@ pub(crate) fn stages(
         None => Vec::from_iter(unrecorded_stage(journal, run_dir)?),
     };
     for RecordedStage { stage, .. } in &mut recorded {
-        if let Some(upgraded) = config::text(&stage.config, run_dir) {
+        if let Some(upgraded) = config::whole(&stage.config, run_dir) {
             stage.config = upgraded;
         }
         if let Some(choices) = &mut stage.choices {

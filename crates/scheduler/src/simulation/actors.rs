@@ -393,18 +393,12 @@ impl Simulation {
                 {
                     panic!("the journal fell behind the checkpoint");
                 }
-                let version = self.learner.held;
-                let ready = v1::LearnerReady {
-                    model_digest: MODEL.into(),
-                    version: Some(version.into()),
-                    probe_logprobs: probe(version),
-                    last_result: (version.step > 0).then(|| result_of(version)),
-                    ..Default::default()
-                };
-                self.report(
-                    stream,
-                    Event::LearnerReady(stream, version, Box::new(ready)),
-                );
+                self.report_ready(stream);
+            }
+            Command::RestoreAdapter(_, version) => {
+                assert_eq!(self.learner.held.step, version.step);
+                self.learner.held = version;
+                self.report_ready(stream);
             }
             Command::SendBatch(_, version, groups) => {
                 let batch: Vec<Arc<Completion>> = groups.into_iter().flatten().collect();
@@ -425,6 +419,21 @@ impl Simulation {
             }
             _ => unreachable!(),
         }
+    }
+
+    fn report_ready(&mut self, stream: StreamId) {
+        let version = self.learner.held;
+        let ready = v1::LearnerReady {
+            model_digest: MODEL.into(),
+            version: Some(version.into()),
+            probe_logprobs: probe(version),
+            last_result: (version.step > 0).then(|| result_of(version)),
+            ..Default::default()
+        };
+        self.report(
+            stream,
+            Event::LearnerReady(stream, version, Box::new(ready)),
+        );
     }
 
     pub(super) fn learn(&mut self, version: Version, batch: &[Arc<Completion>]) {

@@ -304,6 +304,13 @@ impl Simulation {
             | Command::ReplayBatch(stream, ..) => {
                 self.send(stream, Happening::ToLearner(stream, command));
             }
+            Command::RestoreAdapter(stream, _) => {
+                assert!(
+                    self.world.nondeterministic,
+                    "a deterministic replay differs"
+                );
+                self.send(stream, Happening::ToLearner(stream, command));
+            }
             Command::Score(completion) => self.score(completion),
             Command::ScoreRound(batch) => {
                 assert!(batch.is_sorted_by(|one, next| one.id() < next.id()));

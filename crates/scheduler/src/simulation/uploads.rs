@@ -68,6 +68,8 @@ impl Simulation {
             Command::RecordStep(done) => {
                 assert_eq!(awaited, None, "an adapter was skipped");
                 if self.uploads.received != Some(done.version.step) {
+                    let is_kept = done.version.step.is_multiple_of(self.world.plan.keep_every);
+                    assert!(!is_kept, "a crash could lose an adapter that is kept");
                     self.uploads.awaited = Some(done.version.step);
                     self.uploads.early_steps += 1;
                 }

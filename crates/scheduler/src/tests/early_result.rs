@@ -66,7 +66,8 @@ fn a_step_waits_for_the_upload_if_what_follows_needs_it() {
     type Change = fn(&mut SchedulerPlan);
     type Incident = fn(&mut SchedulerFixture);
     let evaluated: Change = |plan| (plan.eval_examples, plan.eval_every) = (1, 1);
-    let cases: [(Change, Incident); 6] = [
+    let cases: [(Change, Incident); 7] = [
+        (|plan| plan.keep_every = 1, |_| {}),
         (|plan| plan.steps = 1, |_| {}),
         (evaluated, |_| {}),
         (|plan| plan.max_staleness = 1, |_| {}),

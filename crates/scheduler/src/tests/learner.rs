@@ -167,7 +167,7 @@ fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
 
 /// Resumes a run of three steps with a learner that holds step 0. The journal has other digests than
 /// the learner computes from `first_other_step` on.
-fn resume_with_other_adapters(first_other_step: u64) -> SchedulerFixture {
+fn resume_with_other_adapters(first_other_step: u64, plan: SchedulerPlan) -> SchedulerFixture {
     let recorded = |step| Version {
         digest: if step < first_other_step {
             version(step).digest
@@ -181,15 +181,15 @@ fn resume_with_other_adapters(first_other_step: u64) -> SchedulerFixture {
         model_digest: Some(MODEL.into()),
         ..RestoredState::default()
     };
-    let mut fixture = SchedulerFixture::new(plan());
-    fixture.scheduler = Scheduler::new(SchedulerPlan { steps: 5, ..plan() }, restored);
+    let mut fixture = SchedulerFixture::new(plan.clone());
+    fixture.scheduler = Scheduler::new(SchedulerPlan { steps: 5, ..plan }, restored);
     fixture.learner_joins();
     fixture
 }
 
 #[test]
 fn a_replay_with_other_arithmetic_discards_no_step() {
-    let mut fixture = resume_with_other_adapters(1);
+    let mut fixture = resume_with_other_adapters(1, plan());
     let rolled_back = |fixture: &SchedulerFixture| {
         fixture.commands.iter().find_map(|command| match command {
             Command::Rollback(version) => Some(*version),
@@ -206,8 +206,53 @@ fn a_replay_with_other_arithmetic_discards_no_step() {
 }
 
 #[test]
+fn a_replay_with_other_arithmetic_takes_the_recorded_adapter_if_that_is_intact() {
+    let recorded = Version {
+        step: 3,
+        digest: [200; 32],
+    };
+    let intact = SchedulerPlan {
+        intact_adapter: Some(recorded.digest),
+        ..plan()
+    };
+    let mut fixture = resume_with_other_adapters(1, intact);
+    for step in 1..=3 {
+        fixture.step_is_learned(step);
+    }
+    assert_matches!(
+        fixture.commands[..],
+        [Command::Warn(_), Command::RestoreAdapter(_, version)] if version == recorded
+    );
+    assert_eq!(fixture.scheduler.policy(), None);
+
+    let ready = Box::new(v1::LearnerReady {
+        model_digest: MODEL.into(),
+        ..Default::default()
+    });
+    fixture.send(Event::LearnerReady(LEARNER, recorded, ready));
+    assert_eq!(fixture.scheduler.policy(), Some(recorded));
+}
+
+#[test]
+fn a_run_at_its_limit_ends_as_soon_as_its_last_adapter_is_rebuilt() {
+    let at_limit = SchedulerPlan {
+        ends_after_rebuild: Some(EndReason::StopAfter),
+        ..plan()
+    };
+    let mut fixture = resume_with_other_adapters(4, at_limit);
+    fixture.worker_joins(0, 8, "cpu-x");
+    for step in 1..=3 {
+        assert_eq!(fixture.ending(), None);
+        fixture.step_is_learned(step);
+    }
+    assert_matches!(fixture.commands[..], [Command::End]);
+    assert_eq!(fixture.ending(), Some(EndReason::StopAfter));
+    assert_eq!(fixture.scheduler.policy(), Some(version(3)));
+}
+
+#[test]
 fn nothing_is_replayed_on_another_initial_adapter() {
-    let fixture = resume_with_other_adapters(0);
+    let fixture = resume_with_other_adapters(0, plan());
     let reason = fixture.failure().unwrap();
     assert!(reason.contains("initial adapter"), "{reason}");
 }

@@ -1,5 +1,6 @@
 //! Reads the code of a config's programs at one moment: the files that it names, and the user's Python
-//! modules that those import. A run keeps a copy, and its processes import that.
+//! modules that those import. A run keeps a copy, and its processes import that. The data files that the code
+//! reads are only compared.
 
 use std::{
     fs::{self, DirBuilder},
@@ -20,11 +21,14 @@ use tina_run::{
     folder::{FolderError, REWARD_CODE},
 };
 
-use crate::python::imports::{self, EntryPoint, Imports};
+use crate::python::imports::{self, DataFiles, EntryPoint, Imports};
 
 /// Larger files aren't compared. They are models or databases, and reading them would delay every
 /// start.
 const MAX_BYTES: u64 = 64 << 20;
+
+/// Of the data files with one name, those beyond this total size are compared by their sizes.
+const MAX_DATA_BYTES: u64 = 256 << 20;
 
 /// The default has no files, so programs then run whatever is on disk.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +37,8 @@ pub struct ProgramSnapshot {
     /// A command may also name a file that the program itself writes, such as its log. This has only
     /// the scripts, executables and modules.
     pub(super) code: Vec<CodeFile>,
+    /// The data files that are small enough to be watched.
+    pub(super) data: Vec<CodeFile>,
     /// This folder has the scripts and modules under their absolute paths.
     kept_in: Option<PathBuf>,
 }
@@ -121,6 +127,9 @@ impl ProgramSnapshot {
             self.add(file);
         }
         digests.sort();
+        for files in &imports.data {
+            self.add_data(&entry.key, files);
+        }
 
         let name = ProgramIdentity::entry_name(&file_name(Path::new(&entry.path)), &entry.key);
         let mut files = self.code.iter();
@@ -132,6 +141,33 @@ impl ProgramSnapshot {
             let digest = hex(&sha256(digests.concat().as_bytes()));
             self.identity.set_program_digest(&name, &digest);
         }
+    }
+
+    fn add_data(&mut self, key: &str, files: &DataFiles) {
+        // A command may name the file too.
+        let entry = ProgramIdentity::entry_name(&files.name, key);
+        if self.identity.contains(&entry) {
+            return;
+        }
+
+        let mut listing = String::new();
+        let mut room = MAX_DATA_BYTES;
+        for path in &files.paths {
+            let size = fs::metadata(path).map_or(0, |file| file.len());
+            let name = file_name(path);
+            if size <= room
+                && let Some(mut file) = CodeFile::read(key, &name, path)
+            {
+                room -= size;
+                listing += &format!("{name} {}\n", file.digest);
+                file.source = None;
+                self.data.push(file);
+            } else {
+                listing += &format!("{name} {size}\n");
+            }
+        }
+        self.identity
+            .insert(entry, hex(&sha256(listing.as_bytes())));
     }
 
     /// Copies the code into the run's folder, where only its owner can read it, since code may contain

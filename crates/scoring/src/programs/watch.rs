@@ -13,11 +13,20 @@ use super::snapshot::{CodeFile, ProgramSnapshot, modified, read};
 
 /// The files that haven't been reported as changed yet. Clones share them.
 #[derive(Clone, Debug)]
-pub struct ProgramWatch(Arc<Mutex<Vec<CodeFile>>>);
+pub struct ProgramWatch(Arc<Mutex<WatchedFiles>>);
+
+#[derive(Debug)]
+struct WatchedFiles {
+    code: Vec<CodeFile>,
+    data: Vec<CodeFile>,
+}
 
 impl ProgramWatch {
     pub fn new(snapshot: &ProgramSnapshot) -> Self {
-        Self(Arc::new(Mutex::new(snapshot.code.clone())))
+        Self(Arc::new(Mutex::new(WatchedFiles {
+            code: snapshot.code.clone(),
+            data: snapshot.data.clone(),
+        })))
     }
 
     /// Returns one warning for each file, when its content first differs from what it was.
@@ -26,13 +35,16 @@ impl ProgramWatch {
         let Ok(mut files) = self.0.clone().try_lock_owned() else {
             return Vec::new();
         };
-        if files.is_empty() {
+        if files.code.is_empty() && files.data.is_empty() {
             return Vec::new();
         }
 
         let comparing = run_blocking(move || {
-            let changed = files.extract_if(.., |file| has_changed(file));
-            changed.map(|file| warning(&file)).collect()
+            let code = files.code.extract_if(.., |file| has_changed(file));
+            let mut warnings = Vec::from_iter(code.map(|file| warning(&file)));
+            let data = files.data.extract_if(.., |file| has_changed(file));
+            warnings.extend(data.map(|file| data_warning(&file)));
+            warnings
         });
         comparing.await.unwrap_or_default()
     }
@@ -94,6 +106,14 @@ fn warning(file: &CodeFile) -> String {
     };
     format!(
         "the program file {} has changed. {effect}, run `tina control reload`",
+        file.entry
+    )
+}
+
+fn data_warning(file: &CodeFile) -> String {
+    format!(
+        "the data file {} has changed, and the program's processes may have either version. To score with the \
+         new one, and to choose `best` by it, run `tina control reload`",
         file.entry
     )
 }

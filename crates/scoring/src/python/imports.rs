@@ -1,4 +1,4 @@
-//! Asks `list_imports.py` which of the user's modules a program imports.
+//! Asks `list_imports.py` which of the user's modules a program imports, and which data files it reads.
 
 use std::{
     io::{self, Read as _, Seek as _},
@@ -16,6 +16,8 @@ use tina_reward::RewardKind;
 use super::{PINNED_SOURCES, REWARD_SOURCE, command_of};
 use crate::{advantage, programs::process_in};
 
+const PATH_VALUES: [&str; 2] = ["path_values", include_str!("path_values.py")];
+const DATA_FILES: [&str; 2] = ["data_files", include_str!("data_files.py")];
 const LIST_IMPORTS: [&str; 2] = ["list_imports", include_str!("list_imports.py")];
 /// A framework that is installed as editable has thousands of files to parse.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,6 +46,15 @@ pub(crate) struct Imports {
     /// A digest of the part of that file which the function can reach.
     pub(crate) used_digest: Option<String>,
     pub(crate) modules: Vec<Module>,
+    pub(crate) data: Vec<DataFiles>,
+}
+
+/// A data file, or all those that a program chooses from.
+#[derive(Debug, Deserialize)]
+pub(crate) struct DataFiles {
+    /// Such as `words.txt` or `rules/*.json`.
+    pub(crate) name: String,
+    pub(crate) paths: Vec<PathBuf>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -123,7 +134,13 @@ pub(crate) fn find(entries: &[EntryPoint], folder: &Path) -> io::Result<Vec<Opti
     let Some(first) = entries.first() else {
         return Ok(Vec::new());
     };
-    let modules = [PINNED_SOURCES, REWARD_SOURCE, LIST_IMPORTS];
+    let modules = [
+        PINNED_SOURCES,
+        REWARD_SOURCE,
+        PATH_VALUES,
+        DATA_FILES,
+        LIST_IMPORTS,
+    ];
     let words = command_of(&first.interpreter, &modules, &json!(entries));
 
     // A pipe would fill up while this waits for the process.

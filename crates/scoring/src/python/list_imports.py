@@ -1,4 +1,4 @@
-"""Finds the user's modules that a program can import, without running the program.
+"""Finds the user's modules that a program can import, and the data files that it reads, without running the program.
 
 The one argument is a JSON list with the `path` or `module` of each program, and with its `function` and `kwargs` if
 Tina calls a function of it. The output has one entry for each, or null if its file can't be parsed.
@@ -19,10 +19,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from data_files import DataFiles
+from path_values import FUNCTIONS, last_name
 from pinned_sources import is_installed
 from reward_source import constants, walk
 
-FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 # Code that uses one of these can reach any name of its file.
 REFLECTION = {"globals", "locals", "vars", "eval", "exec", "modules", "import_module", "__import__"}
 IMPORTS_BY_NAME = {"import_module", "__import__", "run_module"}
@@ -31,10 +32,6 @@ WRITES = {"write", "write_text", "write_bytes", "writelines", "copy", "copyfile"
 PATH_MODULES = {"os", "os.path", "pathlib", "sys"}
 # Python 3.9 lacks this list.
 STANDARD_MODULES = getattr(sys, "stdlib_module_names", ())
-
-
-def last_name(node: ast.AST) -> str:
-    return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
 
 
 def names_in(nodes: Iterable[ast.AST]) -> set[str]:
@@ -241,7 +238,7 @@ class Search:
         return new
 
     def follow(self, waiting: list[tuple[Path, list[ast.stmt]]]) -> None:
-        """A folder that one file adds to `sys.path` may have a module that an earlier file imports."""
+        """Adds the modules to `waiting`. A folder that one adds to `sys.path` may have another that an earlier one imports."""
         folder_count = -1
         while folder_count != len(self.folders):
             folder_count = len(self.folders)
@@ -260,7 +257,8 @@ class Search:
 
 
 def describe(program: dict[str, Any]) -> dict[str, Any]:
-    search = Search([value for value in program["kwargs"].values() if isinstance(value, str)])
+    settings = {name: value for name, value in program["kwargs"].items() if isinstance(value, str)}
+    search = Search(list(settings.values()))
     result: dict[str, Any] = {}
     if program["module"]:
         path, code = Path.cwd() / "_", ast.parse(f"import {program['module']}.__main__").body
@@ -273,7 +271,9 @@ def describe(program: dict[str, Any]) -> dict[str, Any]:
         package_root = next(folder for folder in path.parents if not (folder / "__init__.py").exists())
         search.add_folders([path.parent, package_root])
 
-    search.follow([(path, code)])
+    modules = [(path, code)]
+    search.follow(modules)
+    result["data"] = DataFiles(modules, settings).describe()
     return {**result, "modules": [{"name": search.name_of(file), "path": str(file)} for file in search.found]}
 
 

@@ -8,8 +8,8 @@ use tina_trainer::ranks::AdapterRole;
 
 use super::*;
 use crate::{
+    algorithm::teacher::Teacher,
     ranks::messages::{FrameReader, SentJob, decode},
-    teacher::Teacher,
 };
 
 /// The length of the longest sequence in [`testing::batch`].
@@ -72,13 +72,7 @@ fn stage(others: u32, change: fn(&mut RunConfig)) -> Stage {
             write_teacher_adapter(&path);
             *adapter = path.display().to_string();
         }
-        // With this prefix, the teacher's sequences are longer than the run's limit.
-        let teacher_beginning = match config.teacher.system_prompt {
-            Some(_) => vec![9, 8, 7],
-            None => Vec::new(),
-        };
         RunSpec {
-            teacher_beginning,
             max_sequence_tokens: LONGEST_SEQUENCE,
             ..testing::run_spec(folder, config)
         }
@@ -99,6 +93,14 @@ fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, Me
     for sample in &mut batch.groups[2].samples {
         sample.reward = Some(1.0);
     }
+    let teacher = run.model.settings.train.teacher.as_ref();
+    if teacher.is_some_and(|teacher| teacher.section.system_prompt.is_some()) {
+        // With this prefix, the teacher's sequences are longer than the run's limit.
+        let samples = batch.groups.iter_mut().flat_map(|group| &mut group.samples);
+        for sequence in samples.flat_map(|sample| &mut sample.sequences) {
+            sequence.teacher_prompt = Some([&[9, 8, 7], &*sequence.prompt].concat().into());
+        }
+    }
     // Each group appears twice, so that there are enough micro-batches for three ranks.
     batch.groups.extend_from_within(..);
     let stages = run.model.settings.train.stages;
@@ -109,10 +111,7 @@ fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, Me
     let progress = Progress::default();
     let result = match recorded {
         Some(config) => {
-            let recorded = crate::replay::RecordedSettings {
-                config: config.clone(),
-                probe: Vec::new(),
-            };
+            let recorded = crate::replay::RecordedSettings::new(config.clone());
             run.replay(&batch, recorded, &progress)
         }
         None => run.step(&batch, &progress),

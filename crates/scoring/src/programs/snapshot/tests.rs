@@ -208,3 +208,85 @@ fn only_the_owner_can_read_the_kept_code() {
         }
     }
 }
+
+/// Returns the programs for which an edit to their file isn't reported as `is_change` says.
+fn misjudged<'a>(cases: &[(&'a str, &str)], is_change: bool) -> Vec<&'a str> {
+    let mut wrong = Vec::new();
+    for (code, file) in cases {
+        let project = Project::new(&PYTHON.replace("}]", ", kwargs.rules = 'given.txt'}]"));
+        project.write("r.py", code);
+        project.write(
+            "lib/helper.py",
+            "import os\nWORDS = os.path.join(os.path.dirname(__file__), 'words.txt')",
+        );
+        project.write("config.json", r#"{"words": "listed.txt"}"#);
+        project.write(file, "old");
+        if project.changes_by(file, "new").is_empty() == is_change {
+            wrong.push(*code);
+        }
+    }
+    wrong
+}
+
+#[test]
+fn an_edit_to_a_data_file_is_a_change_however_its_path_is_made() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    let cases = [
+        ("RULES = json.load(open('rules.json'))", "rules.json"),
+        (
+            "def score():\n    return (Path(__file__).parent / 'a' / 'b.txt').read_text()",
+            "a/b.txt",
+        ),
+        (
+            "from lib.helper import WORDS\nwords = open(WORDS).read()",
+            "lib/words.txt",
+        ),
+        (
+            "def score(kind):\n    return open(f'rules/{kind}.json')",
+            "rules/sums.json",
+        ),
+        ("def score(rules):\n    return open(rules)", "given.txt"),
+        (
+            "words = open(json.load(open('config.json'))['words'])",
+            "listed.txt",
+        ),
+        ("grader = Grader(config='grader.yaml')", "grader.yaml"),
+        (
+            "texts = [path.read_text() for path in Path('docs').rglob('*.md')]",
+            "docs/a/b.md",
+        ),
+        (
+            "model = pipeline.from_pretrained('./classifier')",
+            "classifier/config.json",
+        ),
+    ];
+    assert_eq!(misjudged(&cases, true), [""; 0]);
+}
+
+#[test]
+fn a_file_that_a_program_writes_or_never_reads_is_no_part_of_it() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    let cases = [
+        (
+            "def score(text):\n    open('log.txt', 'a').write(text)",
+            "log.txt",
+        ),
+        ("logging.basicConfig(filename='reward.log')", "reward.log"),
+        (
+            "CACHE = Path('c.json')\nseen = CACHE.read_text()\nCACHE.write_text(seen)",
+            "c.json",
+        ),
+        (
+            "def note(path):\n    return open(path, mode='w')\nnote('out.txt')",
+            "out.txt",
+        ),
+        ("def score():\n    return os.path.exists('stop')", "stop"),
+        ("def score(a, b):\n    return open(f'{a}.{b}')", "notes.txt"),
+        ("def other():\n    return open('rules.json')", "rules.json"),
+    ];
+    assert_eq!(misjudged(&cases, false), [""; 0]);
+}

@@ -33,20 +33,22 @@ impl ScoringInputs {
     }
 }
 
-/// Reads the recent steps, including those from before a fork turned exploration on.
-pub async fn restore(
-    journal: &Journal,
-    settings: &SettingsHistory,
-    inputs: &ScoringInputs,
-) -> Result<Exploration, JournalError> {
-    if !settings.latest().is_some_and(RunConfig::explores) {
-        return Ok(Exploration::default());
-    }
+impl Exploration {
+    /// Reads the recent steps, including those from before a fork turned exploration on.
+    pub async fn restore(
+        journal: &Journal,
+        settings: &SettingsHistory,
+        inputs: &ScoringInputs,
+    ) -> Result<Self, JournalError> {
+        if !settings.latest().is_some_and(RunConfig::explores) {
+            return Ok(Self::default());
+        }
 
-    let (settings, inputs) = (settings.clone(), inputs.clone());
-    journal
-        .read(move |reader| read(reader, &settings, &inputs))
-        .await
+        let (settings, inputs) = (settings.clone(), inputs.clone());
+        journal
+            .read(move |reader| read(reader, &settings, &inputs))
+            .await
+    }
 }
 
 fn read(

@@ -5,8 +5,8 @@ use tina_config::KlEstimator;
 use tina_trainer::{TrainingSequence, loss::kl::completion_estimate};
 
 use crate::{
+    algorithm::objective::{count_weighted, token_advantages},
     batch::Batch,
-    objective::{count_weighted, token_advantages},
     seed,
 };
 
@@ -85,7 +85,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        objective::weighted_sequences,
+        algorithm::objective::weighted_sequences,
         testing::{batch, settings, trainer},
     };
 

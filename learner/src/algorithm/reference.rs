@@ -9,7 +9,9 @@ use tina_trainer::{
     ranks::{AdapterRole, RankAdapter},
 };
 
-use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted, run::LearnerRun};
+use crate::{
+    algorithm::objective::count_weighted, error::LearnerError, model::LearnerModel, run::LearnerRun,
+};
 
 /// A frozen copy of the policy's adapter.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! One training step: supervised fine-tuning (SFT) for the first `sft.steps` steps, and GRPO on
 //! scored completions after that.
 //!
-//! 1. The batch becomes sequences with advantages and loss weights ([`crate::objective`]).
+//! 1. The batch becomes sequences with advantages and loss weights ([`crate::algorithm::objective`]).
 //! 2. The trainer computes the batch's gradient and updates the adapter, once per iteration.
 //! 3. The new policy version is identified by the adapter's digest, and metrics are reported.
 //!
@@ -22,20 +22,22 @@ use tina_trainer::{
 use tracing::{debug, warn};
 
 use crate::{
+    algorithm::{
+        grammars::without_forced_tokens,
+        kl_subsample::KlSubsample,
+        objective::{
+            Rewards, count_weighted, logprob_mismatches, mean_given_advantages, sft_sequences,
+            untrained_sequences, weighted_sequences,
+        },
+        reference,
+        self_imitation::imitated_sequences,
+        temperature,
+    },
     batch::Batch,
     error::LearnerError,
-    grammars::without_forced_tokens,
-    kl_subsample::KlSubsample,
-    objective::{
-        Rewards, count_weighted, logprob_mismatches, mean_given_advantages, sft_sequences,
-        untrained_sequences, weighted_sequences,
-    },
-    reference,
     run::LearnerRun,
     sampler_check::SampledStep,
     seed,
-    self_imitation::imitated_sequences,
-    temperature,
 };
 
 /// The number of consecutive steps with a non-finite gradient after which the learner stops with an
@@ -76,16 +78,31 @@ impl LearnerRun {
     /// Runs one training step on `batch`, which [`crate::batch::BatchAssembler`] has validated
     /// against the current version. A step either succeeds or changes nothing.
     pub fn step(&mut self, batch: &Batch, progress: &Progress) -> Result<StepResult, LearnerError> {
+        self.step_to(None, batch, progress)
+    }
+
+    /// Like [`LearnerRun::step`], but fails unless the step gives the `required` version.
+    pub(crate) fn step_to(
+        &mut self,
+        required: Option<&PolicyVersion>,
+        batch: &Batch,
+        progress: &Progress,
+    ) -> Result<StepResult, LearnerError> {
         let before = self.trainer.snapshot();
         self.trainer.options.progress = progress.clone();
-        let result = self.try_step(batch, &before);
+        let result = self.try_step(required, batch, &before);
         if result.is_err() {
             self.trainer.restore(before);
         }
         result
     }
 
-    fn try_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepResult, LearnerError> {
+    fn try_step(
+        &mut self,
+        required: Option<&PolicyVersion>,
+        batch: &Batch,
+        before: &Snapshot,
+    ) -> Result<StepResult, LearnerError> {
         let started = Instant::now();
         let stages = self.model.settings.train.stages;
         let outcome = if stages.stage_after(self.version.step).is_supervised() {
@@ -96,6 +113,9 @@ impl LearnerRun {
 
         let probe_logprobs = self.probe_while_hashing()?;
         let version = PolicyVersion::new(self.version.step + 1, self.trainer.adapter_digest()?);
+        if required.is_some_and(|required| *required != version) {
+            return Err(LearnerError::ReplayDiffers { step: version.step });
+        }
 
         let mut metrics = outcome.metrics;
         metrics.set(Metric::HeldOutLoss, self.held_out_loss(batch)?);
@@ -116,6 +136,7 @@ impl LearnerRun {
             probe_logprobs: probe_logprobs.clone(),
             apart: outcome.logprob_mismatch,
             advantages: outcome.advantages,
+            arithmetic: self.arithmetic(),
             ..wire::step_result(&metrics)
         };
 

@@ -14,20 +14,20 @@ const ROUNDING_ERROR: f64 = 1e-9;
 
 /// Summarises one or more scores of the same reward.
 #[derive(Clone, Debug)]
-pub(super) struct Scores {
-    pub(super) reward: Arc<str>,
-    pub(super) lowest: f64,
-    pub(super) highest: f64,
+pub(crate) struct Scores {
+    pub(crate) reward: Arc<str>,
+    pub(crate) lowest: f64,
+    pub(crate) highest: f64,
     sum: f64,
     count: usize,
     correct: usize,
     /// Whether each score is 1 for a correct completion and 0 for any other.
-    pub(super) is_correctness: bool,
+    pub(crate) is_correctness: bool,
 }
 
 impl Scores {
     /// Returns `None` if no completion has a score.
-    pub(super) fn of_group(config: &RunConfig, group: &Group) -> Option<Self> {
+    pub(crate) fn of_group(config: &RunConfig, group: &Group) -> Option<Self> {
         let scores = task_scores(config, group);
         let values = Vec::from_iter(scores.iter().copied().flatten());
         let scored = group.iter().zip(&scores);
@@ -52,7 +52,7 @@ impl Scores {
 
     /// A function may omit `acc` for a whole group of malformed completions. Once `other` scores of
     /// that reward go by correctness, these must too.
-    pub(super) fn on_scale_of(&self, other: &Self) -> Self {
+    pub(crate) fn on_scale_of(&self, other: &Self) -> Self {
         if !other.is_correctness {
             return self.clone();
         }
@@ -65,19 +65,19 @@ impl Scores {
         }
     }
 
-    pub(super) fn mean(&self) -> f64 {
+    pub(crate) fn mean(&self) -> f64 {
         self.sum / self.count as f64
     }
 
-    pub(super) fn span(&self) -> f64 {
+    pub(crate) fn span(&self) -> f64 {
         excess(self.highest, self.lowest)
     }
 }
 
 /// Mixed datasets may each have their own reward, with its own scale.
-pub(super) type ScoresByReward = BTreeMap<Arc<str>, Scores>;
+pub(crate) type ScoresByReward = BTreeMap<Arc<str>, Scores>;
 
-pub(super) fn by_reward(parts: impl Iterator<Item = Scores>) -> ScoresByReward {
+pub(crate) fn by_reward(parts: impl Iterator<Item = Scores>) -> ScoresByReward {
     let mut merged = ScoresByReward::new();
     for part in parts {
         if let Some(whole) = merged.get_mut(&part.reward) {
@@ -95,7 +95,7 @@ pub(super) fn by_reward(parts: impl Iterator<Item = Scores>) -> ScoresByReward {
     merged
 }
 
-pub(super) fn of_batch(config: &RunConfig, batch: &[Group]) -> ScoresByReward {
+pub(crate) fn of_batch(config: &RunConfig, batch: &[Group]) -> ScoresByReward {
     by_reward(
         batch
             .iter()
@@ -104,7 +104,7 @@ pub(super) fn of_batch(config: &RunConfig, batch: &[Group]) -> ScoresByReward {
 }
 
 /// Returns by how much `score` exceeds `other`, or 0 if it doesn't.
-pub(super) fn excess(score: f64, other: f64) -> f64 {
+pub(crate) fn excess(score: f64, other: f64) -> f64 {
     let difference = score - other;
     if difference > ROUNDING_ERROR * score.abs() {
         difference

@@ -3,10 +3,8 @@
 //!
 //! Their decisions become part of the step's record, so the learner needs no state for them.
 
-mod entropy_bonus;
 mod restore;
-mod scores;
-mod self_imitation;
+pub(crate) mod scores;
 #[cfg(test)]
 mod tests;
 
@@ -16,8 +14,12 @@ use tina_config::RunConfig;
 use tina_results::{Completion, Group};
 use tina_run::journal::UpdateRecord;
 
-pub use self::restore::{ScoringInputs, restore};
-use self::{scores::ScoresByReward, self_imitation::Success};
+pub use self::restore::ScoringInputs;
+use self::scores::ScoresByReward;
+use crate::{
+    entropy_bonus,
+    self_imitation::{self, Success},
+};
 
 /// The recent steps have this many groups. At 4,096 tokens each, their successes take at most 67 MB.
 const WINDOW_GROUPS: u64 = 4096;
@@ -37,7 +39,13 @@ struct FinishedStep {
 
 impl Exploration {
     /// Adds the entropy coefficients and the successes to imitate to the record of `batch`.
-    pub fn apply(&self, config: &RunConfig, step: u64, record: &mut UpdateRecord, batch: &[Group]) {
+    pub(crate) fn apply(
+        &self,
+        config: &RunConfig,
+        step: u64,
+        record: &mut UpdateRecord,
+        batch: &[Group],
+    ) {
         if !is_active(config, step) {
             return;
         }
@@ -96,7 +104,7 @@ fn window_steps(config: &RunConfig) -> u64 {
 }
 
 /// Returns the log-prob of the whole completion at sampling.
-fn logprob(completion: &Completion) -> f64 {
+pub(crate) fn logprob(completion: &Completion) -> f64 {
     completion
         .wire()
         .logprobs

@@ -7,7 +7,7 @@ use tina_config::RunConfig;
 use tina_proto::v1;
 use tina_results::{Completion, Group, outcome::task_scores};
 
-use super::{
+use crate::exploration::{
     logprob,
     scores::{Scores, ScoresByReward, excess},
 };
@@ -18,7 +18,7 @@ const WARMUP_SUCCESSES: f64 = 64.0;
 
 /// The best completion of a group whose scores differed.
 #[derive(Debug)]
-pub(super) struct Success {
+pub(crate) struct Success {
     target: v1::TrainingGroup,
     score: f64,
     is_correct: bool,
@@ -26,7 +26,7 @@ pub(super) struct Success {
 }
 
 impl Success {
-    pub(super) fn find(
+    pub(crate) fn find(
         config: &RunConfig,
         recorded: &v1::TrainingGroup,
         group: &Group,
@@ -64,7 +64,7 @@ impl Success {
 
     /// Returns how far the success is ahead of both its group's worst score and the `present` batch's mean,
     /// as a fraction of the scale. With a graded reward, this retires what the policy has outgrown.
-    pub(super) fn lead(&self, present: &ScoresByReward, seen: &ScoresByReward) -> f64 {
+    pub(crate) fn lead(&self, present: &ScoresByReward, seen: &ScoresByReward) -> f64 {
         let reward = &self.group.reward;
         let (Some(present), Some(seen)) = (present.get(reward), seen.get(reward)) else {
             return 0.0;
@@ -117,13 +117,14 @@ fn sft_target(
             ..params
         }),
         entropy_coef: 0.0,
+        teacher_prompts: Vec::new(),
         ..recorded.clone()
     }
 }
 
 /// Draws at most one success for each of the random `points`, with replacement. `buffer` has the
 /// successes of `groups_seen` groups, each with its [`Success::lead`].
-pub(super) fn draw(
+pub(crate) fn draw(
     buffer: &[(&Success, f64)],
     groups_seen: usize,
     points: impl Iterator<Item = f64>,
@@ -151,7 +152,7 @@ pub(super) fn draw(
 }
 
 /// Returns numbers from 0 to below 1. A hash needs no state, and no library update can change it.
-pub(super) fn random_points(seed: u64, step: u64) -> impl Iterator<Item = f64> {
+pub(crate) fn random_points(seed: u64, step: u64) -> impl Iterator<Item = f64> {
     (0u32..).map(move |number| {
         let [a, b, c, d, ..] =
             sha256(format!("tina self-imitation {seed} {step} {number}").as_bytes());

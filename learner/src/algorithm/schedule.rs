@@ -10,7 +10,7 @@ use tina_config::{Decay, LearnerSection};
 /// During warm-up the rate is `lr * (step + 1) / (warmup_steps + 1)`, so even the first step has a
 /// non-zero rate, or `lr * step / warmup_steps` with `warmup_from_zero`. The decay ends at step
 /// `schedule_steps`. If `schedule_steps` is 0, there is no decay.
-pub fn lr(config: &LearnerSection, step: u64) -> f64 {
+pub(crate) fn lr(config: &LearnerSection, step: u64) -> f64 {
     // `Settings::from_spec` rejects a run without a learning rate.
     let highest = config.lr.unwrap_or(0.0);
     let warmup_steps = config.warmup_steps.unwrap_or(0);

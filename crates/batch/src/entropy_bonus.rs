@@ -7,13 +7,13 @@
 use tina_config::RunConfig;
 use tina_results::Group;
 
-use super::{
+use crate::exploration::{
     logprob,
     scores::{Scores, ScoresByReward, excess},
 };
 
 /// The coefficient falls to 0 as the group reaches either the target entropy or the highest score.
-pub(super) fn coefficient(config: &RunConfig, group: &Group, seen: &ScoresByReward) -> f64 {
+pub(crate) fn coefficient(config: &RunConfig, group: &Group, seen: &ScoresByReward) -> f64 {
     let size = group.len() as f64;
     let entropy = -group.iter().map(|one| logprob(one)).sum::<f64>() / size;
     let deficit = (1.0 - entropy / size.ln()).max(0.0);

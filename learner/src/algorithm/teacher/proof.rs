@@ -7,7 +7,7 @@ use tina_model::Distribution;
 use tina_proto::v1::{EndToken, TeacherProof};
 use tina_trainer::{Trainer, TrainingSequence};
 
-use super::{Backend, Teacher, forward_full, server};
+use super::{Backend, Teacher, forward_full, server, teacher_inputs};
 use crate::error::LearnerError;
 
 /// Each check takes at most this many sequences.
@@ -89,7 +89,7 @@ impl Teacher {
         let Backend::Server(client) = &self.backend else {
             return Ok(());
         };
-        let inputs = self.settings.sequences(sequences);
+        let inputs = teacher_inputs(sequences);
         let pairs = inputs.iter().zip(sequences);
         let added = pairs.map(|(input, own)| input.prompt.len().saturating_sub(own.prompt.len()));
         server::check_longest(client, &inputs[0], longest + added.max().unwrap_or(0))

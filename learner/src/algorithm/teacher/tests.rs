@@ -17,7 +17,6 @@ fn run_with_teacher(
             weight,
             ..config().teacher
         },
-        prefixes: PromptPrefixes::default(),
         identity: TeacherIdentity::default(),
     };
     let mut train = settings();
@@ -96,14 +95,13 @@ fn an_advantage_grows_by_the_weighted_difference_of_the_log_probs() {
 
 #[test]
 fn the_teacher_reads_its_own_system_message_in_place_of_the_policy_s() {
-    let (run, _) = run_with_teacher(None, 1.0);
-    let mut settings = run.model.settings.train.teacher.unwrap();
-    settings.prefixes.policy = vec![1, 2];
-    settings.prefixes.teacher = vec![1, 7, 8, 9];
-    let shared: Arc<[u32]> = vec![1, 2, 3].into();
-    let prompts = [shared.clone(), shared, vec![5, 2, 3].into()];
-    let given = prompts.map(|prompt| TrainingSequence::new(prompt, vec![4]));
-    let read = settings.sequences(&given);
+    let prompts = [vec![1, 2, 3], vec![1, 2, 3], vec![5, 2, 3]];
+    let mut given = prompts.map(|prompt| TrainingSequence::new(prompt, vec![4]));
+    let hinted: Arc<[u32]> = vec![1, 7, 8, 9, 3].into();
+    for sequence in &mut given[..2] {
+        sequence.teacher_prompt = Some(hinted.clone());
+    }
+    let read = teacher_inputs(&given);
     assert_eq!(*read[0].prompt, [1, 7, 8, 9, 3]);
     assert!(Arc::ptr_eq(&read[0].prompt, &read[1].prompt));
     assert_eq!(*read[2].prompt, [5, 2, 3]);

@@ -18,10 +18,13 @@ use tina_base::{
     device::DeviceName,
     digest::{hex, sha256},
 };
-use tina_config::{PromptPrefixes, TeacherSection};
+use tina_config::TeacherSection;
 use tina_http_client::openai::{OpenAiServer, Outage};
-use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, ModelSource};
+use tina_model::{
+    Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, LongerContext, ModelSource,
+};
 use tina_proto::v1::TeacherIdentity;
+use tina_run::teacher_adapter::teacher_context;
 use tina_trainer::{
     ForwardOutput, FrozenModel, TrainError, Trainer, TrainingSequence,
     loss::{Distillation, TeacherLogProbs},
@@ -31,9 +34,9 @@ use tina_trainer::{
 use self::padding::TeacherVocabulary;
 pub use self::{end_token::EndTokens, proof::UnfitTeacher};
 use crate::{
+    algorithm::objective::count_weighted,
     error::{Incompatibility, LearnerError},
     model::LearnerModel,
-    objective::count_weighted,
     settings::Settings,
 };
 
@@ -48,7 +51,6 @@ const DEFAULT_BETA: f64 = 1.0;
 #[derive(Clone, Debug, PartialEq)]
 pub struct TeacherSettings {
     pub section: TeacherSection,
-    pub prefixes: PromptPrefixes,
     pub identity: TeacherIdentity,
     /// This is set if the student ends its replies with `sampling.end_token`.
     pub end_tokens: Option<EndTokens>,
@@ -63,6 +65,13 @@ pub(crate) struct TopKLoss {
 }
 
 impl TeacherSettings {
+    /// Returns the run's copy of `teacher.adapter`, unless that is on another machine.
+    fn adapter_folder(&self) -> Option<&Path> {
+        let given = Path::new(self.section.adapter.as_ref()?);
+        let copy = self.identity.adapter_copy.as_ref().map(Path::new);
+        Some(copy.filter(|copy| copy.is_dir()).unwrap_or(given))
+    }
+
     /// Returns `None` if only the sampled tokens are compared.
     pub(crate) fn top_k_loss(&self) -> Option<TopKLoss> {
         Some(TopKLoss {
@@ -71,27 +80,17 @@ impl TeacherSettings {
             weight: self.section.weight,
         })
     }
+}
 
-    /// Converts sequences to the teacher's inputs. Sequences that shared a prompt still share it.
-    fn sequences(&self, sequences: &[TrainingSequence]) -> Vec<TrainingSequence> {
-        let mut policy_prompt = Arc::default();
-        let mut teacher_prompt = Arc::default();
-        let mut inputs = Vec::with_capacity(sequences.len());
-        for sequence in sequences {
-            if !Arc::ptr_eq(&policy_prompt, &sequence.prompt) {
-                policy_prompt = sequence.prompt.clone();
-                let own = self.prefixes.teacher_prompt(&policy_prompt);
-                teacher_prompt = own.map_or_else(|| policy_prompt.clone(), Arc::from);
-            }
-            inputs.push(TrainingSequence {
-                prompt: (sequence.teacher_prompt.as_ref())
-                    .unwrap_or(&teacher_prompt)
-                    .clone(),
-                ..sequence.clone()
-            });
+/// Gives each sequence the teacher's prompt, if that is another one than the policy's.
+fn teacher_inputs(sequences: &[TrainingSequence]) -> Vec<TrainingSequence> {
+    let mut inputs = sequences.to_vec();
+    for input in &mut inputs {
+        if let Some(prompt) = &input.teacher_prompt {
+            input.prompt = prompt.clone();
         }
-        inputs
     }
+    inputs
 }
 
 /// The model whose log-probs the policy is trained to match.
@@ -114,7 +113,7 @@ enum Backend {
 enum LocalModel {
     /// The run's base model, which every data-parallel rank has.
     Base { adapter: Option<RankAdapter> },
-    /// Another model (`teacher.source`), which only rank 0 loads.
+    /// Another model (`teacher.source`), or the run's with another RoPE, which only rank 0 loads.
     Other {
         decoder: Arc<Decoder>,
         adapter: Option<Adapter>,
@@ -225,33 +224,13 @@ impl Teacher {
         model: &LearnerModel,
         device: DeviceName,
     ) -> Result<LocalModel, LearnerError> {
-        let section = &settings.section;
-        let decoder = match &section.source {
-            None => {
-                check_adapter_base(settings, &model.digest)?;
-                model.decoder.clone()
-            }
-            Some(name) => {
-                let options = LoadOptions {
-                    dtype: model.settings.dtype,
-                    ..LoadOptions::for_sampling(Device::open(device)?)
-                };
-                let source = name.parse().map_err(LearnerError::TeacherSource)?;
-                let mut files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;
-                let shape = &mut files.text.config;
-                let extended = shape.extend_context(model.settings.longer_context);
-                extended.map_err(LearnerError::TeacherSource)?;
-                check_weights(
-                    "teacher.source",
-                    settings.identity.model_digest.as_ref(),
-                    &files.digest,
-                )?;
-                check_adapter_base(settings, &files.digest)?;
-                Arc::new(Decoder::load_verified(&files, &options)?)
-            }
-        };
+        let folder = settings.adapter_folder();
+        let context = teacher_context(folder, model.settings.longer_context);
+        let context = context.map_err(LearnerError::TeacherProvenance)?;
+        let own_decoder = load_own_decoder(settings, model, context, device)?;
+        let decoder = own_decoder.as_ref().unwrap_or(&model.decoder);
 
-        let longest = model.settings.max_sequence_tokens + settings.prefixes.teacher.len();
+        let longest = model.settings.max_sequence_tokens;
         let context_length = decoder.config().max_positions;
         if longest > context_length {
             return Err(Incompatibility::TeacherContextLength {
@@ -261,15 +240,9 @@ impl Teacher {
             .into());
         }
 
-        let adapter = match &section.adapter {
-            Some(folder) => Some(load_adapter(
-                Path::new(folder),
-                &settings.identity,
-                &decoder,
-            )?),
-            None => None,
-        };
-        if section.source.is_some() {
+        let adapter = folder.map(|folder| load_adapter(folder, &settings.identity, decoder));
+        let adapter = adapter.transpose()?;
+        if let Some(decoder) = own_decoder {
             return Ok(LocalModel::Other { decoder, adapter });
         }
         let adapter = adapter.map(for_ranks).transpose()?;
@@ -287,7 +260,7 @@ impl Teacher {
         sequences: &mut [TrainingSequence],
     ) -> Result<(Distillation, ForwardOutput), LearnerError> {
         let TopKLoss { k, beta, weight } = loss;
-        let inputs = self.settings.sequences(sequences);
+        let inputs = teacher_inputs(sequences);
         let mut cost = ForwardOutput::default();
         let top_k = match &self.backend {
             Backend::Local(model) => {
@@ -326,7 +299,7 @@ impl Teacher {
         trainer: &Trainer,
         sequences: &[TrainingSequence],
     ) -> Result<ForwardOutput, LearnerError> {
-        let mut inputs = self.settings.sequences(sequences);
+        let mut inputs = teacher_inputs(sequences);
         self.translate_endings(trainer, &mut inputs)?;
         self.score(trainer, &inputs)
     }
@@ -395,14 +368,45 @@ impl Teacher {
     }
 }
 
-/// Takes the run's copy of the adapter, unless that is on another machine.
+/// Returns `None` if the teacher runs on the policy's model.
+fn load_own_decoder(
+    settings: &TeacherSettings,
+    model: &LearnerModel,
+    context: Option<LongerContext>,
+    device: DeviceName,
+) -> Result<Option<Arc<Decoder>>, LearnerError> {
+    let name = settings.section.source.as_ref();
+    if name.is_none() && context == model.settings.longer_context {
+        check_adapter_base(settings, &model.digest)?;
+        return Ok(None);
+    }
+
+    let source = match name {
+        Some(name) => name.parse().map_err(LearnerError::TeacherSource)?,
+        None => model.settings.source.clone(),
+    };
+    let mut files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;
+    let extended = files.text.config.extend_context(context);
+    extended.map_err(LearnerError::TeacherSource)?;
+    let recorded = settings.identity.model_digest.as_ref();
+    check_weights("teacher.source", recorded, &files.digest)?;
+    check_adapter_base(settings, &files.digest)?;
+    if name.is_none() && files.text.config == *model.decoder.config() {
+        return Ok(None);
+    }
+
+    let options = LoadOptions {
+        dtype: model.settings.dtype,
+        ..LoadOptions::for_sampling(Device::open(device)?)
+    };
+    Ok(Some(Arc::new(Decoder::load_verified(&files, &options)?)))
+}
+
 fn load_adapter(
-    given: &Path,
+    path: &Path,
     identity: &TeacherIdentity,
     decoder: &Decoder,
 ) -> Result<Adapter, LearnerError> {
-    let copy = identity.adapter_copy.as_ref().map(Path::new);
-    let path = copy.filter(|copy| copy.is_dir()).unwrap_or(given);
     let unusable = |error| LearnerError::TeacherAdapter {
         folder: path.to_owned(),
         source: Box::new(error),

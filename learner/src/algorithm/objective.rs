@@ -12,8 +12,8 @@ use tina_trainer::{
 };
 
 use crate::{
+    algorithm::entropy_bonus::EntropyBonus,
     batch::{Batch, Group, ScoredSample},
-    entropy_bonus::EntropyBonus,
     settings::TrainSettings,
 };
 
