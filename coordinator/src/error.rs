@@ -34,6 +34,11 @@ pub enum CoordinatorError {
          the limit and repeat the command"
     )]
     LimitDuringPassRates { key: RunLimit },
+    #[error(
+        "{0}. The reward has changed, and a resume can't change the range or the examples: restore the \
+         reward, or fork the run with `--from RUN --set data.pass_rate=[LOW,HIGH]`"
+    )]
+    TooFewAfterRewardEdit(DataError),
     #[error(transparent)]
     Prepare(#[from] PrepareError),
     #[error(transparent)]

@@ -251,7 +251,12 @@ async fn filter_examples(
         replace_earlier,
         ..measuring.await?
     };
-    inputs.data.keep_pass_rates(&measured.rates, range)?;
+    match inputs.data.keep_pass_rates(&measured.rates, range) {
+        Err(error) if replace_earlier => {
+            return Err(CoordinatorError::TooFewAfterRewardEdit(error));
+        }
+        kept => kept?,
+    }
     if let Some(address) = measured.workers_address {
         inputs.config.cluster.listen = address.to_string();
     }

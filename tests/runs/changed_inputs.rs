@@ -306,6 +306,10 @@ fn an_edited_reward_gets_new_pass_rates_in_a_resumed_run_as_in_a_new_one() {
     write_reward('a');
     let kept = up("first", "--stop-after 1");
     write_reward('e');
+    // This start fails after it has chosen the examples again.
+    let resume = "up run.toml --set run.name=first --resume";
+    let too_long = "--set eval.examples=2 --set eval.max_tokens=100000";
+    assert_refused(&bench, &format!("{resume} {too_long}"), "100000");
     let chosen_again = up("first", "--resume");
     assert_ne!(chosen_again, kept);
     assert_eq!(up("second", "--stop-after 1"), chosen_again);
@@ -315,6 +319,12 @@ fn an_edited_reward_gets_new_pass_rates_in_a_resumed_run_as_in_a_new_one() {
     fs::remove_dir_all(bench.path("runs/pass-rates")).unwrap();
     assert_eq!(up("first", "--resume"), chosen_again);
     assert!(!bench.path("runs/pass-rates").exists());
+
+    // No completion has this letter, so no example is left in the range.
+    write_reward('Ω');
+    assert_refused(&bench, resume, "`--from RUN --set data.pass_rate=");
+    let wider = "--set data.pass_rate=[0.0,1.0] --set run.steps=3 --set run.name=wider";
+    succeed(&bench, &format!("up run.toml --from runs/first {wider}"));
 }
 
 #[test]

@@ -90,7 +90,7 @@ pub use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, BatchSizes, ChatMessage, ChatRole, ChatTemplate, ChatToolCall,
     Dtype, ExportDtype, GpuWorkload, LongerContext, LoraConfig, LoraModule, ModelConfig,
     ModelError, ModelSource, OpenedModel, Result, SamplingDefaults, TemplateDialect, TextModel,
-    TextStream, Tokenizer, TrainingSizes, WordEncoder,
+    TextStream, Tokenizer, TrainingSizes, WordEncoder, YarnFrom,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tina_base::digest::Digest;
 use tina_config::{RunConfig, SettingChange};
 use tina_data::{Dataset, PromptRenderer};
-use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel};
+use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel, YarnFrom};
 use tina_run::{
     ProgramIdentity,
     examples::{self, EarlierExamples},
@@ -395,8 +395,11 @@ fn use_context_of_initial_adapter(config: &mut RunConfig, note: impl Fn(String))
     };
 
     let given = config.model.longer_context();
-    let asks_for_other = given
-        .is_some_and(|given| (given.tokens, given.scaling) != (trained.tokens, trained.scaling));
+    // `native` is the default, so it can't be told from a key that was left out.
+    let asks_for_other = given.is_some_and(|given| {
+        (given.tokens, given.scaling) != (trained.tokens, trained.scaling)
+            || given.yarn_from != YarnFrom::Native
+    });
     if !asks_for_other && given != Some(trained) {
         config.model.set_longer_context(Some(trained));
         note(format!(

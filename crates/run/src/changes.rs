@@ -30,7 +30,7 @@ pub fn list(history: &SettingsHistory, forks: &[ForkPoint]) -> Vec<RunChange> {
         let fork = forks.iter().find(|fork| fork.step == is.after_step);
         let mut settings = SettingChange::live_between(&was.config, &is.config);
         if fork.is_some() {
-            // A fork doesn't inherit limits.
+            // A fork is listed only with the changes that can affect its results.
             settings.retain(|change| change.rule().may_affect_results());
         }
 

@@ -106,8 +106,12 @@ impl SettingsHistory {
     pub fn earlier_kept_steps(&self) -> Vec<u64> {
         let mut kept = Vec::new();
         for [stage, next] in self.stages.array_windows() {
-            let steps = stage.after_step + 1..=next.after_step;
-            kept.extend(steps.filter(|step| step.is_multiple_of(stage.config.run.keep_every)));
+            let every = stage.config.run.keep_every;
+            // Step 0 is in the first stage.
+            let first = stage.after_step + u64::from(stage.after_step > 0);
+            if every > 0 {
+                kept.extend((first..=next.after_step).filter(|step| step.is_multiple_of(every)));
+            }
         }
         kept
     }

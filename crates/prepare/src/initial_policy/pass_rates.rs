@@ -61,6 +61,23 @@ pub fn are_outdated(
         return Ok(false);
     }
 
+    if gives_recorded_examples(policy, inputs, earlier)? {
+        return Ok(true);
+    }
+    // A start may have failed after it had recorded the new examples, but before it had copied their rates.
+    let cached = InitialPolicy {
+        earlier_run: None,
+        ..policy
+    };
+    gives_recorded_examples(cached, inputs, earlier)
+}
+
+/// Whether the stored rates of `policy` select the examples that the run's journal has recorded.
+fn gives_recorded_examples(
+    policy: InitialPolicy<'_>,
+    inputs: &Inputs,
+    earlier: &EarlierStart,
+) -> Result<bool, PrepareError> {
     let range = policy.run.data.pass_rate;
     let (Some(range), Some(rates)) = (range, stored_rates(policy, &inputs.data)?) else {
         return Ok(false);

@@ -23,10 +23,13 @@ MAX_FILES_PER_PATTERN = 10_000
 # Only for these calls does a folder or a pattern count, because any text with a placeholder looks like one.
 READS = re.compile(r"open|(read|load|parse|from)(_\w+|txt)?|\w+_(load|file)|genfromtxt|connect|walk")
 WRITES = re.compile(r"(write|save|dump|to)(_\w+|txt|z)?|touch|unlink|remove|rmtree|rename|mkdir|makedirs|basicConfig|\w*FileHandler")
+# These open a store that the program also writes.
+STORES = {"SqliteDict", "Cache"}
+CHANGING_SQL = re.compile(r"\s*(create|insert|update|replace|delete)\b", re.IGNORECASE)
 # These write to their last argument.
 COPIES = {"copy", "copy2", "copyfile", "copytree", "move", "replace"}
-# These don't depend on what a file contains.
-INDIFFERENT = {"exists", "isfile", "is_file", "isdir", "is_dir", "print", "insert", "append", "chdir"}
+# These don't depend on what a file contains, or read only credentials.
+INDIFFERENT = {"exists", "isfile", "is_file", "isdir", "is_dir", "print", "insert", "append", "chdir", "load_dotenv"}
 # A small file may be a config that names other files.
 MAX_CONFIG_BYTES = 1 << 16
 SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/")
@@ -36,6 +39,14 @@ def operands(call: ast.Call) -> list[ast.expr]:
     return [*receiver(call), *call.args, *(keyword.value for keyword in call.keywords)]
 
 
+def changes_database(call: ast.Call) -> bool:
+    name = last_name(call.func)
+    if not name.startswith("execute"):
+        return name == "commit"
+    constants = [node.value for argument in call.args[:1] for node in ast.walk(argument) if isinstance(node, ast.Constant)]
+    return any(isinstance(text, str) and CHANGING_SQL.match(text) for text in constants)
+
+
 def written_operands(call: ast.Call, values: PathValues, has_commits: bool) -> list[ast.expr]:
     name = last_name(call.func)
     owner = "".join(map(last_name, receiver(call)))
@@ -43,6 +54,8 @@ def written_operands(call: ast.Call, values: PathValues, has_commits: bool) -> l
         has_write_mode = any(re.fullmatch(r"[rbt]*[wax+][bt+]*", mode) for mode in values.of_any(operands(call)[1:]))
         has_write_flag = any(last_name(node) in ("O_WRONLY", "O_RDWR") for node in ast.walk(call))
         return operands(call) if has_write_mode or has_write_flag or owner in ("shelve", "dbm") else []
+    if name in STORES:
+        return operands(call)
     if name in COPIES:
         return call.args[-1:]
     # These methods take the content, and not the path.
@@ -120,7 +133,7 @@ class DataFiles:
     def describe(self) -> list[dict[str, Any]]:
         """Returns the name and the files of each path or pattern."""
         calls = self.values.calls
-        has_commits = any(last_name(call.func) == "commit" for call in calls)
+        has_commits = any(map(changes_database, calls))
         written: set[str] = set()
         read: set[str] = set()
         for call in calls:
@@ -129,8 +142,11 @@ class DataFiles:
         read |= self.named_in(read - written)
 
         outputs = {path for text in written for path in self.matches(text)}
+        named_outputs = {path for text in written if ANY not in text for path in self.matches(text)}
         found: dict[str, list[Path]] = {}
         for text in sorted(read - written):
-            if paths := [path for path in self.matches(text) if path not in outputs and self.is_data(path)]:
+            # A pattern of outputs, such as f"{step}.json", doesn't hide a file that is read by its name.
+            excluded = outputs if ANY in text else named_outputs
+            if paths := [path for path in self.matches(text) if path not in excluded and self.is_data(path)]:
                 found.setdefault(self.name_of(text), []).extend(paths)
         return [{"name": name, "paths": sorted(set(map(str, paths)))} for name, paths in found.items()]

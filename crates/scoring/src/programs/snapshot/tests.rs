@@ -252,6 +252,14 @@ fn an_edit_to_a_data_file_is_a_change_however_its_path_is_made() {
             "words = open(json.load(open('config.json'))['words'])",
             "listed.txt",
         ),
+        (
+            "rules = open('rules.json')\ndef score(i):\n    return rules, open(f'{i}.json', 'w')",
+            "rules.json",
+        ),
+        (
+            "db = sqlite3.connect('geo.db')\ndb.execute('SELECT 1')",
+            "geo.db",
+        ),
         ("grader = Grader(config='grader.yaml')", "grader.yaml"),
         (
             "texts = [path.read_text() for path in Path('docs').rglob('*.md')]",
@@ -275,6 +283,12 @@ fn a_file_that_a_program_writes_or_never_reads_is_no_part_of_it() {
             "def score(text):\n    open('log.txt', 'a').write(text)",
             "log.txt",
         ),
+        (
+            "db = sqlite3.connect('c.db')\ndb.execute('INSERT INTO t VALUES (1)')",
+            "c.db",
+        ),
+        ("seen = SqliteDict('c.db')", "c.db"),
+        ("load_dotenv('.env')", ".env"),
         ("logging.basicConfig(filename='reward.log')", "reward.log"),
         (
             "CACHE = Path('c.json')\nseen = CACHE.read_text()\nCACHE.write_text(seen)",
