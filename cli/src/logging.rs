@@ -8,7 +8,6 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use tina_results::words::printable;
 use tracing::{Level, Subscriber};
 use tracing_subscriber::{
     Layer,
@@ -19,6 +18,8 @@ use tracing_subscriber::{
     registry::LookupSpan,
     util::SubscriberInitExt as _,
 };
+
+use crate::output::for_message;
 
 const VARIABLE: &str = "TINA_LOG";
 
@@ -31,7 +32,7 @@ fn filter(default: Level) -> Targets {
 /// Fields may quote a model or a reward, and `tracing` escapes only a part of the message.
 fn printable_fields() -> impl for<'a> FormatFields<'a> + 'static {
     let fields = format::debug_fn(|out, field, value| {
-        let value = printable(&format!("{value:?}"));
+        let value = for_message(&format!("{value:?}"));
         match field.name() {
             "message" => out.write_str(&value),
             name => write!(out, "{name}={value}"),

@@ -112,6 +112,9 @@ enum Command {
 fn main() -> ExitCode {
     tina_base::build::set_source_digest(env!("TINA_SOURCE_DIGEST"));
     shutdown::exit_on_broken_pipe();
+    if let Err(error) = tina_base::variables::hide_like_parent() {
+        eprintln!("warning: an environment can read this process's variables in /proc: {error}");
+    }
     let Cli { command } = parse_arguments().unwrap_or_else(|error| error.exit());
     if let Err(malformed) = tina_model::kernels::thread_pool::threads_in_environment() {
         eprintln!("warning: {malformed}");

@@ -6,6 +6,7 @@
 
 use std::io::{self, Write as _};
 
+use tina_base::without_passwords;
 use tina_results::words::printable;
 
 macro_rules! print {
@@ -13,7 +14,7 @@ macro_rules! print {
 }
 
 macro_rules! eprint {
-    ($($text:tt)+) => { std::eprint!("{}", tina_results::words::printable(&format!($($text)+))) };
+    ($($text:tt)+) => { std::eprint!("{}", $crate::output::for_message(&format!($($text)+))) };
 }
 
 macro_rules! println {
@@ -24,6 +25,11 @@ macro_rules! println {
 macro_rules! eprintln {
     () => { std::eprintln!() };
     ($($text:tt)+) => { eprint!("{}\n", format_args!($($text)+)) };
+}
+
+/// Messages end up in bug reports, so they have no password. Standard output has the user's own data.
+pub(crate) fn for_message(text: &str) -> String {
+    printable(&without_passwords(text))
 }
 
 /// Works like `print!`, but flushes, and returns an error instead of panicking.

@@ -304,6 +304,7 @@ fn spawn(role: &ProcessSpec) -> std::io::Result<Child> {
     command
         .args(&role.args)
         .args(["--exit-with-parent", &std::process::id().to_string()])
+        .envs(tina_base::variables::for_child())
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -136,7 +136,7 @@ impl CheckpointStore {
     }
 
     pub fn save(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
-        fs::create_dir_all(&self.folder).map_err(io_error(&self.folder))?;
+        tina_base::private_folder::create(&self.folder).map_err(io_error(&self.folder))?;
         let _lock = lock(&self.folder);
         self.sweep()?;
         let name = self.names.name(checkpoint.version.step);

@@ -14,7 +14,9 @@ use tina_trainer::{OptimizerStateError, TrainError};
 use tokio::task::JoinError;
 
 use crate::{
-    algorithm::teacher::UnfitTeacher, checkpoint::CheckpointError, sampler_check::WrongSampler,
+    algorithm::teacher::UnfitTeacher,
+    checkpoint::CheckpointError,
+    sampler_check::{WrongRank, WrongSampler},
 };
 
 impl From<TrainError> for LearnerError {
@@ -94,6 +96,8 @@ pub enum LearnerError {
     Diverged { step: u64, norm: f64, skipped: u32 },
     #[error("step {}: {}", .0.step, .0)]
     WrongSampler(WrongSampler),
+    #[error("step {}: {}", .0.step, .0)]
+    WrongRank(WrongRank),
     #[error("teacher.url: {0}")]
     TeacherServer(#[from] ServerError),
     #[error(

@@ -1,4 +1,5 @@
 //! Ends a run whose rollout workers don't sample from the policy, before it trains on their completions.
+//! The same comparison finds a rank of the learner that computes wrong log-probs.
 //!
 //! A step has the learner's log-probs anyway, and they rarely differ much from the sampler's. If they
 //! do, the cause may be LoRA dropout or staleness. The worst completions are therefore scored again
@@ -7,10 +8,8 @@
 
 use std::{collections::VecDeque, ops::RangeInclusive, sync::Arc};
 
-use tina_base::late_warnings;
 use tina_model::{Adapter, ModelError};
 use tina_trainer::{FrozenModel, TrainError, Trainer, TrainingSequence};
-use tracing::warn;
 
 use crate::{batch::Batch, error::LearnerError, settings::TrainSettings};
 
@@ -46,6 +45,19 @@ pub struct WrongSampler {
     allowed: f64,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a rank of the learner computes wrong log-probs: those of {sequences} completions differ from the \
+     first rank's by {mismatch:.2} nats per token. The step was not trained. Please report this bug with \
+     the output of `tina doctor --full` on each machine of the learner. `--resume` trains the step again, \
+     so use other devices, or `--set learner.ranks=1`"
+)]
+pub struct WrongRank {
+    pub(crate) step: u64,
+    sequences: usize,
+    mismatch: f64,
+}
+
 /// What the check keeps from one step to the next.
 #[derive(Debug)]
 pub(crate) struct SamplerCheck {
@@ -53,7 +65,6 @@ pub(crate) struct SamplerCheck {
     earlier: VecDeque<Adapter>,
     max_earlier: usize,
     steps_checked: u64,
-    has_warned_of_ranks: bool,
 }
 
 /// A step's completions, as the workers have sampled them.
@@ -88,7 +99,6 @@ impl SamplerCheck {
             earlier: VecDeque::new(),
             max_earlier: if is_on { MAX_EARLIER_VERSIONS } else { 0 },
             steps_checked: 0,
-            has_warned_of_ranks: false,
         }
     }
 
@@ -121,8 +131,8 @@ impl SamplerCheck {
             return Ok(());
         }
 
-        if trainer.options.ranks.is_some() && !self.has_warned_of_ranks {
-            self.check_ranks(trainer, sampled, &suspects, limit)?;
+        if trainer.options.ranks.is_some() {
+            check_ranks(trainer, sampled, &suspects, limit)?;
         }
 
         // Most stale completions are as old as they may be, so the oldest version is tried first.
@@ -147,47 +157,6 @@ impl SamplerCheck {
             mismatch: mismatch.mean(),
             allowed: mismatch.allowed(limit),
         }))
-    }
-
-    /// Warns if this rank doesn't confirm the log-probs that the update has used. Scoring again would
-    /// otherwise clear the sampler, and hide that another rank is wrong.
-    fn check_ranks(
-        &mut self,
-        trainer: &Trainer,
-        sampled: &SampledStep,
-        suspects: &[Suspect],
-        limit: f64,
-    ) -> Result<(), TrainError> {
-        let sequences: Vec<_> = suspects
-            .iter()
-            .map(Suspect::with_computed_logprobs)
-            .collect();
-        let own = score(trainer, &sampled.adapter, &sequences)?;
-        let pairs = sequences.iter().zip(&own);
-        let compared: Vec<_> = pairs
-            .map(|(sequence, own)| Suspect::new(sequence, own))
-            .collect();
-        let mismatch = Mismatch::new(&compared);
-        if !mismatch.exceeds(limit) {
-            return Ok(());
-        }
-
-        let other_cause = match trainer.options.dropout {
-            Some(_) => ", unless lora.dropout changes them that much",
-            None => "",
-        };
-        let warning = format!(
-            "step {}: a rank of the learner computes wrong log-probs{other_cause}: those of {} completions \
-             in the update differ from the first rank's by {:.2} nats per token. The step was trained. Run \
-             `tina doctor --full` on each machine of the learner",
-            sampled.step,
-            compared.len(),
-            mismatch.mean()
-        );
-        warn!("{warning}");
-        late_warnings::add(warning);
-        self.has_warned_of_ranks = true;
-        Ok(())
     }
 
     /// Pairs the sequences with the current policy's log-probs. It leaves out those whose policy version
@@ -222,6 +191,63 @@ impl SamplerCheck {
         }
         Ok(screened)
     }
+}
+
+/// Fails if this rank doesn't confirm the log-probs that the update has used. Scoring again would
+/// otherwise clear the sampler, and hide that another rank is wrong.
+fn check_ranks(
+    trainer: &Trainer,
+    sampled: &SampledStep,
+    suspects: &[Suspect],
+    limit: f64,
+) -> Result<(), LearnerError> {
+    let in_update = Vec::from_iter(suspects.iter().map(Suspect::with_computed_logprobs));
+    let mut compared = compare_with_own(trainer, &sampled.adapter, &in_update)?;
+    if Mismatch::new(&compared).exceeds(limit) && trainer.options.dropout.is_some() {
+        let shared = score_on_all_ranks(trainer, sampled)?;
+        compared = worst(
+            compare_with_own(trainer, trainer.adapter(), &shared)?,
+            limit,
+        );
+    }
+
+    let mismatch = Mismatch::new(&compared);
+    if !mismatch.exceeds(limit) {
+        return Ok(());
+    }
+    Err(LearnerError::WrongRank(WrongRank {
+        step: sampled.step,
+        sequences: compared.len(),
+        mismatch: mismatch.mean(),
+    }))
+}
+
+/// Pairs the sequences' log-probs with those that this rank computes.
+fn compare_with_own(
+    trainer: &Trainer,
+    adapter: &Adapter,
+    sequences: &[TrainingSequence],
+) -> Result<Vec<Suspect>, TrainError> {
+    let own = score(trainer, adapter, sequences)?;
+    let pairs = sequences.iter().zip(&own);
+    Ok(pairs
+        .map(|(sequence, own)| Suspect::new(sequence, own))
+        .collect())
+}
+
+/// Returns the step's sequences with the current adapter's log-probs, without dropout. A few sequences
+/// wouldn't give every rank a micro-batch.
+fn score_on_all_ranks(
+    trainer: &Trainer,
+    sampled: &SampledStep,
+) -> Result<Vec<TrainingSequence>, TrainError> {
+    let mut sequences = Vec::from_iter(sampled.sequences.iter().map(|(one, _)| one.clone()));
+    trainer.options.progress.begin(sequences.len());
+    let output = trainer.log_probs(Some(&trainer.policy()?), &sequences)?;
+    for (sequence, logprobs) in sequences.iter_mut().zip(output.logprobs) {
+        sequence.logprobs = logprobs;
+    }
+    Ok(sequences)
 }
 
 /// Computes log-probs without dropout, and without the other ranks, which don't have earlier adapters.

@@ -650,11 +650,13 @@ impl Role for Learner {
 
     fn error_message(error: &LearnerError) -> Option<Message> {
         // The coordinator discards a refused batch, so that a resumed run doesn't send it again.
-        if let LearnerError::WrongSampler(wrong) = error {
-            return Some(Message::BatchRefused(BatchRefused {
-                step: wrong.step,
-                error: wrong.to_string(),
-            }));
+        let refused = match error {
+            LearnerError::WrongSampler(wrong) => Some((wrong.step, wrong.to_string())),
+            LearnerError::WrongRank(wrong) => Some((wrong.step, wrong.to_string())),
+            _ => None,
+        };
+        if let Some((step, error)) = refused {
+            return Some(Message::BatchRefused(BatchRefused { step, error }));
         }
         let error = error.to_string();
         Some(Message::Failed(LearnerFailed { error }))

@@ -22,6 +22,10 @@ class TinaError(RuntimeError):
     """The `tina` binary reported an error."""
 
 
+class LostUpdateError(TinaError):
+    """Rounding the merged weights would remove the adapter's update."""
+
+
 class UnsupportedError(ValueError):
     """The script asks for something that would change the result, and that Tina doesn't implement."""
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from tina_rl._output import notify
+from tina_rl._binary import LostUpdateError, UnsupportedError
 
 # These are the limits of `tina export`, in crates/model/src/retention.rs.
 _MAX_BIAS = 0.1
@@ -51,16 +51,16 @@ class Rounder:
             self._error_dot_update += float(error @ update)
         return result
 
-    def warn_if_lossy(self) -> None:
+    def check_update_is_kept(self) -> None:
         if self._update_squared == 0:
             return
         bias = self._error_dot_update / self._update_squared
         noise = math.sqrt(self._error_squared / self._update_squared)
         if abs(bias) > _MAX_BIAS or noise > _MAX_NOISE:
-            notify(
-                f"warning: 16-bit weights are too coarse for this adapter's small update ({1 + bias:.0%} kept, with "
-                f"rounding noise of {noise:.0f} times its norm), so the merged model may not answer like the trained "
-                "one. Load the model with dtype='float32', or use `tina export --dtype f32`"
+            raise LostUpdateError(
+                f"16-bit weights are too coarse for this adapter's small update ({1 + bias:.0%} kept, with rounding "
+                f"noise of {noise:.0f} times its norm), so the merged model wouldn't answer like the trained one. "
+                "Load the model with dtype='float32', or use `tina export --dtype f32` on trainer.run_dir"
             )
 
 
@@ -87,23 +87,37 @@ def patch_merge_and_unload(model: Any) -> None:
 
 def _merge_and_unload(tuner: Any, *args: Any, **kwargs: Any) -> Any:
     if getattr(tuner.model, "is_quantized", False):
-        notify(
-            "warning: PEFT quantizes the merged weights again, which can remove a small update. Use `tina export` "
-            "on trainer.run_dir instead"
+        raise UnsupportedError(
+            "PEFT would quantize the merged weights again, which removes a small update. Use `tina export` on "
+            "trainer.run_dir, or save the adapter unmerged"
         )
-        return type(tuner).merge_and_unload(tuner, *args, **kwargs)
 
-    rounder = Rounder()
     layers = {name: layer for name, layer in tuner.model.named_modules() if hasattr(layer, "get_delta_weight")}
+    _check_merge(layers, kwargs.get("adapter_names"))
+    rounder = Rounder()
     for name, layer in layers.items():
         vars(layer)["merge"] = functools.partial(_merge_layer, layer, f"{name}.weight", rounder)
     try:
-        merged = type(tuner).merge_and_unload(tuner, *args, **kwargs)
+        return type(tuner).merge_and_unload(tuner, *args, **kwargs)
     finally:
         for layer in layers.values():
             del vars(layer)["merge"]
-    rounder.warn_if_lossy()
-    return merged
+
+
+@torch.no_grad()
+def _check_merge(layers: dict[str, Any], adapter_names: list[str] | None) -> None:
+    """Rounds copies of the merged weights first, because PEFT discards the adapter as it merges."""
+    rounder = Rounder()
+    for name, layer in layers.items():
+        base = layer.get_base_layer().weight.data
+        if base.dtype not in _HALF_TYPES:
+            continue
+        merged = base.float()
+        for adapter in adapter_names or layer.active_adapters:
+            if adapter in layer.lora_A and adapter not in layer.merged_adapters:
+                merged += layer.get_delta_weight(adapter).float()
+        rounder.round(f"{name}.weight", base, merged, base.dtype)
+    rounder.check_update_is_kept()
 
 
 def _merge_layer(layer: Any, name: str, rounder: Rounder, /, *args: Any, **kwargs: Any) -> None:

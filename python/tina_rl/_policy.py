@@ -201,15 +201,23 @@ class Policy:
         if self.has_lora:
             self.save_adapter(folder)
         elif self._torch:
+            self._torch.last_merge.check_update_is_kept()
             self._torch.model.save_pretrained(str(folder))
-            self._torch.last_merge.warn_if_lossy()
         else:
             self._export(folder)
 
     def _export(self, folder: Path) -> None:
         dtype = str(self.init_kwargs.get("dtype") or self.init_kwargs.get("torch_dtype") or "float32")
-        options = ["--dtype", "f32"] if dtype.endswith("float32") else []
-        export_merged(self._trained_adapter(), folder, *options, variables=self.hub_variables)
+        adapter = self._trained_adapter()
+        if not dtype.endswith("float32"):
+            # The export refuses a type that loses the update. Any other error recurs below.
+            with contextlib.suppress(TinaError):
+                export_merged(adapter, folder, variables=self.hub_variables)
+                return
+        if loss := export_merged(adapter, folder, "--dtype", "f32", variables=self.hub_variables):
+            notify(f"warning: {loss}")
+        elif not dtype.endswith("float32"):
+            notify(f"{folder} is saved in float32, because 16 bits are too coarse for the adapter's small update")
 
     def moved_off_gpu(self) -> contextlib.AbstractContextManager[None]:
         return self._torch.moved_off_gpu() if self._torch else contextlib.nullcontext()

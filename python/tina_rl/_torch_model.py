@@ -253,7 +253,7 @@ class TorchModel:
                 update = module.get_delta_weight(self.model.active_adapter)
                 merged = weight.float() + update.detach().float()
                 weights[f"{name}.weight"] = rounder.round(f"{name}.weight", weight, merged, weight.dtype).cpu()
-        rounder.warn_if_lossy()
+        rounder.check_update_is_kept()
         self.base.save_pretrained(folder, state_dict=weights)
 
     def load_adapter(self, adapter: Path, base_files: Path | None) -> None:

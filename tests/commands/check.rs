@@ -251,3 +251,26 @@ fn what_only_this_machine_lacks_is_a_warning_and_hides_no_mistake() {
     }
     assert!(!bench.path("runs").exists());
 }
+
+#[test]
+fn the_check_and_the_run_have_the_same_warnings_about_a_config() {
+    let bench = Bench::new();
+    let keys = ["--set=teacher.weight=2", "--set=run.steps=1"];
+    let checked = check_warnings(&bench, &keys);
+    bench
+        .up("r", &[&K1_IN_THE_LOSS[..], &keys].concat())
+        .finish()
+        .summary();
+    let stored = fs::read_to_string(bench.path("runs/r/warnings.txt")).unwrap();
+
+    let warnings = checked
+        .lines()
+        .filter_map(|line| line.strip_prefix("warning: "));
+    let warnings = Vec::from_iter(warnings);
+    assert_eq!(warnings.len(), 2, "{checked}");
+    assert_eq!(stored.lines().count(), 2, "{stored}");
+    assert!(
+        warnings.iter().all(|warning| stored.contains(warning)),
+        "{stored}"
+    );
+}

@@ -227,7 +227,11 @@ fn held_out_examples_that_an_earlier_stage_trained_on_are_named() {
     // The third run inherits the overlap through the second.
     let third = train(
         "third",
-        &[&start("second"), "data.held_out_source=held.jsonl"],
+        &[
+            &start("second"),
+            "data.held_out_source=held.jsonl",
+            "data.deduplicate=false",
+        ],
     );
     let expected = "lora.init_from was trained on 3 of the 4 held-out examples";
     assert!(third["caveats"].to_string().contains(expected), "{third}");

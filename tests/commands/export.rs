@@ -312,3 +312,68 @@ fn an_export_that_drowns_the_update_warns_and_claims_no_result() {
         false
     );
 }
+
+#[test]
+fn a_default_type_that_loses_the_update_is_refused_before_anything_is_replaced_or_uploaded() {
+    let bench = Bench::new();
+    train_at_a_low_rate(&bench);
+    let settings = [
+        "--set",
+        "run.steps=2",
+        "--set",
+        "learner.lr=1e-9",
+        "--set",
+        "model.dtype=f32",
+    ];
+    bench.up("tiny", &settings).finish().summary();
+    run(&bench, "export tiny@base --out model-out").unwrap();
+    let weights = || fs::read(bench.path("model-out/model.safetensors")).unwrap();
+    let before = weights();
+
+    // An upload would fail in another way, because there is no token.
+    let refused = bench.run(&[
+        "export",
+        "tiny@2",
+        "--out=model-out",
+        "--overwrite",
+        "--push=me/m",
+    ]);
+    assert_eq!(refused.status, Some(1));
+    assert!(
+        refused.stderr.contains("so nothing was exported"),
+        "{}",
+        refused.stderr
+    );
+    assert!(weights() == before);
+
+    let remedy = refused.stderr.split('`').nth(1).unwrap();
+    let said = run(&bench, &format!("export tiny@2 --out kept {remedy}")).unwrap();
+    assert!(!said.contains("too coarse"), "{said}");
+}
+
+#[test]
+fn an_rslora_adapter_is_exported_with_its_scale_as_plain_lora() {
+    let bench = Bench::new();
+    let settings = [
+        "--set=run.steps=3",
+        "--set=lora.rslora=true",
+        "--set=lora.rank=8",
+    ];
+    bench.up("rs", &settings).finish().summary();
+    run(&bench, "export rs@3 --out adapter --format peft").unwrap();
+
+    let config = fs::read(bench.path("adapter/adapter_config.json")).unwrap();
+    let config: Value = serde_json::from_slice(&config).unwrap();
+    assert_eq!(config["use_rslora"], false);
+    // This is the scale that llama.cpp applies.
+    let scale = config["lora_alpha"].as_f64().unwrap() / config["r"].as_f64().unwrap();
+    assert!((scale - 8.0 / 8f64.sqrt()).abs() < 1e-6, "{config}");
+    let folder = bench.path(".");
+    assert_eq!(
+        log_probs(&folder, &["--adapter", "adapter"]),
+        log_probs(&folder, &["--adapter", "runs/rs/adapters/000003"])
+    );
+
+    let next = [&settings[..], &["--set=lora.init_from=adapter"]].concat();
+    bench.up("next", &next).finish().summary();
+}

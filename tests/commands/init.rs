@@ -350,7 +350,10 @@ fn equal_features_with_different_classes_are_no_multi_label_task() {
     let table = format!("soil,age,class\n{}", rows.collect::<String>());
     fs::write(bench.path("p.csv"), table).unwrap();
     let shown = printed(&run(&bench, &["init", "p.csv", "--model", "model"]));
-    for words in ["task: label,", "80 of the duplicates have another answer"] {
+    for words in [
+        "task: label,",
+        "80 rows repeat a question with another answer",
+    ] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
 }

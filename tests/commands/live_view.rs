@@ -304,3 +304,18 @@ fn the_view_needs_only_an_operators_join_file() {
     terminal.press("q");
     assert_eq!(terminal.finish().code(), Some(0));
 }
+
+#[test]
+fn without_colours_a_warning_is_still_bold() {
+    let bench = Bench::new();
+    let (_up, _) = paused_run(&bench, 1, &["--set=teacher.weight=2"]);
+    let mut command = watch_command(&bench, &["r"]);
+    command.env("NO_COLOR", "1");
+    let mut terminal = Terminal::start(command);
+    terminal.wait_for(&["warning: teacher.weight", FOOTER]);
+    assert!(
+        terminal.is_bold("warning: teacher.weight"),
+        "{}",
+        terminal.screen()
+    );
+}

@@ -47,7 +47,7 @@ enum Outcome {
     /// Without a terminal, the config is written with a warning that offers other readings.
     #[serde(rename = "warns")]
     Warns,
-    #[serde(skip)]
+    #[serde(rename = "is refused")]
     Fails,
 }
 

@@ -174,13 +174,8 @@ fn near_duplicates_of_held_out_examples_are_not_trained_on() {
         .unwrap()
         .trim();
     assert!(count.parse::<u32>().unwrap() > 20, "{with_task}");
-    assert!(
-        without.contains(&format!(
-            "{count} training examples differ from held-out ones"
-        )),
-        "{without}"
-    );
-    assert!(without.contains("120 to train on"), "{without}");
+    let dropped = format!("{count}  dropped: near-duplicate of a held-out example");
+    assert!(without.contains(&dropped), "{without}");
 }
 
 #[test]

@@ -272,7 +272,7 @@ fn a_defect_in_copying_an_adapter_or_its_activations_is_not_taken_for_noise() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn slow_a_wrong_rank_that_no_check_has_found_is_not_blamed_on_the_sampler_but_named() {
+fn slow_a_wrong_rank_that_no_check_has_found_ends_the_run_and_is_not_blamed_on_the_sampler() {
     let bench = bench(&json!({}));
     let one_worker = [
         "rollout.workers=[{device='cuda:0'}]",
@@ -280,14 +280,14 @@ fn slow_a_wrong_rank_that_no_check_has_found_is_not_blamed_on_the_sampler_but_na
         "sampling.max_tokens=32",
     ];
     let spoilt = [("TINA_GPU", "no-self-test"), (SPOIL, "rms_norm:sign:gpu=1")];
-    let ended = train(&bench, "rank", &[&SMALL[..], &one_worker].concat(), &spoilt);
-
-    assert_eq!(ended.summary()["steps"], 3);
-    let warnings = warnings(&bench, "rank");
-    let count = warnings
-        .matches("a rank of the learner computes wrong log-probs")
-        .count();
-    assert_eq!(count, 1, "{warnings}");
+    for (name, dropout) in [("plain", "lora.dropout=0"), ("dropout", "lora.dropout=0.1")] {
+        let sets = [&SMALL[..], &one_worker, &[dropout]].concat();
+        let ended = train(&bench, name, &sets, &spoilt);
+        let cause = "step 1: a rank of the learner computes wrong log-probs";
+        assert_eq!(ended.status, Some(1), "{}", ended.stderr);
+        assert!(ended.stderr.contains(cause), "{}", ended.stderr);
+        assert!(bench.steps(name).is_empty());
+    }
 }
 
 #[test]

@@ -107,11 +107,11 @@ fn another_tokenizer_or_a_replaced_adapter_is_refused() {
         &format!("sample --adapter {adapter} hi"),
         "its tokenizer differs",
     );
-    succeed(
+    assert_refused(
         &bench,
         &format!("up run.toml --set run.name=s --set run.steps=1 --set lora.init_from={adapter}"),
+        "another tokenizer",
     );
-    assert!(read(&bench, "runs/s/warnings.txt").contains("another tokenizer"));
     assert_refused(
         &bench,
         "export r --adapter 2 --out out",
@@ -370,8 +370,8 @@ fn an_exported_adapter_knows_its_examples_under_another_instruction() {
         "{evaluated}"
     );
 
-    let stage =
-        "--set run.name=next --set run.steps=1 --set eval.examples=10 --set lora.init_from=kept";
+    let stage = "--set run.name=next --set run.steps=1 --set eval.examples=10 --set lora.init_from=kept \
+                 --set data.deduplicate=false";
     let expected = "lora.init_from was trained on 6 of the 10 held-out";
     assert!(caveats(&bench, &format!("up run.toml {stage} {other}")).contains(expected));
     fs::remove_dir_all(bench.path("kept")).unwrap();

@@ -670,12 +670,14 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
         &config,
         &renderer,
         examples::options_named("344026d"),
+        &Default::default(),
         &|_| {},
     );
     let earlier = earlier.unwrap().digest();
     let again = |digest| {
         let begun_with = EarlierExamples { file: None, digest };
-        let data = examples::load(&config, &renderer, &|_| {}, begun_with).unwrap();
+        let data =
+            examples::load(&config, &renderer, &|_| {}, begun_with, &Default::default()).unwrap();
         // `tina eval --against` sends these held-out examples to another model, so their prompts
         // must match too.
         let problems = data
@@ -722,6 +724,64 @@ fn a_run_keeps_the_template_dialect_that_it_began_with() {
     let today = "Tools: <|im_start|><unk>1e-051\nsay ";
     assert_prompts("new", &["--set=run.steps=1"], today);
     assert_prompts("new", &["--resume", "--set=run.steps=2"], today);
+}
+
+/// This run has near-duplicates of its held-out examples and its suite, rows that differ only in their
+/// answers, a `\frac` in JSON, and too few letters to tell its encoding.
+#[test]
+fn a_run_keeps_the_examples_that_a_new_one_would_leave_out_or_refuse() {
+    let stored = Stored::of("overlapping");
+    let path = |name: &str| stored.0.path().join(name);
+    let digest = |run: &str| {
+        let run = Run::open(&path(&format!("runs/{run}")), Overrides::default()).unwrap();
+        run.journal().unwrap().dataset_digest().unwrap()
+    };
+    let up = |run: &str, flags: &str| {
+        let line = format!("up run.toml --set=run.name={run} {flags}");
+        let done = stored
+            .command(&Vec::from_iter(line.split(' ')))
+            .output()
+            .unwrap();
+        (
+            done.status.success(),
+            String::from_utf8(done.stderr).unwrap(),
+        )
+    };
+    let summary =
+        |run: &str| fs::read_to_string(path(&format!("runs/{run}/problems.txt"))).unwrap();
+    let begun_with = digest("ended");
+
+    for (run, flags) in [
+        ("fork", "--from=ended@1 --set=run.steps=2"),
+        ("ended", "--resume --set=run.steps=3"),
+        ("fork", "--resume --set=run.steps=3"),
+    ] {
+        let (has_trained, said) = up(run, flags);
+        assert!(has_trained, "{said}");
+        assert_eq!(digest(run), begun_with, "{flags}");
+        // Without this file, the next start reads the dataset again.
+        fs::remove_file(path("runs/fork/prepared-examples.jsonl.gz")).ok();
+    }
+
+    let (has_trained, said) = up(
+        "other",
+        "--from=ended@2 --set=run.steps=3 --set=data.held_out=2",
+    );
+    assert!(has_trained, "{said}");
+    assert!(summary("other").contains("left out as near-duplicates"));
+
+    let mut flags = "--set=run.steps=1".to_owned();
+    for (key, remedy) in [
+        ("data.encoding", "cp1252"),
+        ("data.repairs", "['json_escapes']"),
+    ] {
+        let (has_trained, said) = up("new", &flags);
+        assert!(!has_trained && said.contains(key), "{said}");
+        flags += &format!(" --set={key}={remedy}");
+    }
+    let (has_trained, said) = up("new", &flags);
+    assert!(has_trained, "{said}");
+    assert!(summary("new").contains("left out as part of eval.suites"));
 }
 
 #[test]

@@ -69,7 +69,7 @@ fn a_fork_without_changes_from_any_step_ends_with_its_parents_adapter() {
             "{step}"
         );
         assert_eq!(bench.steps(&name)[..step], bench.steps("a")[..step]);
-        assert_eq!(journal(&bench, &name).forks().unwrap()[0].changes, [""; 0]);
+        assert_eq!(journal(&bench, &name).forks().unwrap()[0].changes, []);
         for field in ["accuracy_before", "accuracy_after", "tokens"] {
             assert_eq!(fork[field], parent[field], "{step}: {field}");
         }
@@ -375,12 +375,16 @@ fn a_fork_may_train_on_another_dataset_unless_it_must_replay_unrecorded_sft_targ
     assert!(!bench.path("runs/c/run.db").exists());
 
     fs::write(bench.path("problems.jsonl"), rows).unwrap();
-    let reshuffled = train(&bench, "d", "--from a@6 --set run.seed=6");
-    assert!(
-        reshuffled["caveats"]
-            .to_string()
-            .contains("inherited steps were trained on")
-    );
+    let reshuffled = "--from a@6 --set run.seed=6";
+    let has_overlap = |name, options: &str| {
+        let caveats = train(&bench, name, options)["caveats"].to_string();
+        caveats.contains("inherited steps were trained on")
+    };
+    assert!(!has_overlap("d", reshuffled));
+    assert!(has_overlap(
+        "e",
+        &format!("{reshuffled} --set data.deduplicate=false")
+    ));
 }
 
 #[test]
@@ -437,6 +441,7 @@ fn a_refused_resume_prints_the_command_that_works() {
         .unwrap()
         .remove(0)
         .changes;
+    let changes = Vec::from_iter(changes.iter().map(ToString::to_string));
     assert_eq!(changes, ["learner.lr: was 0.02, is 0.001"]);
 
     let refused = up(&bench, "a", "--resume --set lora.rank=8");

@@ -247,7 +247,9 @@ fn a_reload_gives_the_adapter_of_a_resume_and_a_broken_edit_changes_nothing() {
 
     let fork = up(&bench, "f", &format!("{options} --from r@2 --stop-after 3"));
     fork.finish().summary();
-    assert_eq!(journal(&bench, "f").forks().unwrap()[0].changes, edit);
+    let forks = journal(&bench, "f").forks().unwrap();
+    let changes = forks[0].changes.iter().map(ToString::to_string);
+    assert_eq!(Vec::from_iter(changes), edit);
 }
 
 #[test]

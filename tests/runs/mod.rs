@@ -5,6 +5,7 @@ mod earlier_releases;
 mod early_stopping;
 mod folder;
 mod fork;
+mod held_out;
 mod live_changes;
 mod long_context;
 mod long_runs;

@@ -4,6 +4,7 @@
 use std::fs;
 
 use serde_json::Value;
+use tina_test_support::http::{MockServer, Response};
 
 use crate::fixtures::{
     Bench, ENDLESS, PATIENCE, STEPS,
@@ -130,6 +131,27 @@ fn slow_workers_elsewhere_fetch_adapters_from_the_store_while_it_is_there() {
         "other bytes"
     );
     assert_eq!(worker.exit_status(), Some(0));
+}
+
+#[test]
+fn an_http_endpoint_is_used_unless_its_variable_forbids_that() {
+    let bench = Bench::new();
+    let server = MockServer::start(|_| Response::new(403));
+    let url = server.url();
+    for (variable, is_used) in [
+        (("AWS_ALLOW_HTTP", "false"), false),
+        (("AWS_REGION", "a"), true),
+    ] {
+        let environment = [&S3::environment(&url)[..], &[variable]].concat();
+        let ended = bench.up_with("r", &STORE, &environment).finish();
+        assert_eq!(ended.status, Some(1), "{}", ended.stderr);
+        assert_eq!(
+            !server.take_requests().is_empty(),
+            is_used,
+            "{}",
+            ended.stderr
+        );
+    }
 }
 
 #[test]

@@ -144,7 +144,14 @@ fn the_first_format_is_used_unless_a_setting_asks_for_other_examples() {
             file: Some(&file),
             digest: None,
         };
-        let data = examples::load(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
+        let data = examples::load(
+            &config,
+            &renderer,
+            &|note| panic!("{note}"),
+            earlier,
+            &Default::default(),
+        )
+        .unwrap();
         assert!(
             data.train()
                 .all(|prompt| prompt.id.starts_with("stored") == is_kept),
@@ -207,7 +214,14 @@ fn a_run_whose_release_repaired_its_rows_keeps_them_when_it_reads_the_file_again
             file: Some(&bench.path(file)),
             digest: Some(DIGEST),
         };
-        let data = examples::load(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
+        let data = examples::load(
+            &config,
+            &renderer,
+            &|note| panic!("{note}"),
+            earlier,
+            &Default::default(),
+        )
+        .unwrap();
         let data = data.with_suites(&config, &base_model).unwrap();
 
         assert_eq!(data.suites_len(), 8);

@@ -202,3 +202,41 @@ fn manage(client: &mut Client, session: &str) {
         .add_answer("GET the address of a checkpoint's file", &file);
     client.json("DELETE", &checkpoint, &Value::Null);
 }
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_no_call_trains_after_one_that_never_arrived() {
+    let bench = Bench::new();
+    let server = super::start(&bench, "cpu");
+    let post = |route: &str, body: Value| server.post(&format!("/api/v1/{route}"), &body).json();
+    let call = |route: &str, body: Value| {
+        let id = post(route, body)["request_id"].clone();
+        let mut results =
+            std::iter::repeat_with(|| post("retrieve_future", json!({"request_id": id})));
+        results
+            .find(|result| result["type"] != "try_again")
+            .unwrap()
+    };
+    let session = post("create_session", json!({}))["session_id"].clone();
+    let model = json!({"session_id": session, "model_seq_id": 0, "base_model": "stand/in", "lora_config": {"rank": 4}});
+    let model = call("create_model", model)["model_id"].clone();
+
+    let adam = json!({"learning_rate": 0.001, "beta1": 0.9, "beta2": 0.95, "eps": 1e-12});
+    for number in [2, 3] {
+        let result = call(
+            "optim_step",
+            json!({"model_id": model, "seq_id": number, "adam_params": adam}),
+        );
+        assert!(
+            result["error"]
+                .to_string()
+                .contains("call 1 of this model never arrived"),
+            "{result}"
+        );
+    }
+    let saved = call(
+        "save_weights",
+        json!({"model_id": model, "seq_id": 4, "path": "a"}),
+    );
+    assert!(saved["path"].is_string(), "{saved}");
+}

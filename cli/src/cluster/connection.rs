@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use tina_base::{Role, device::DeviceName, token::read_token};
+use tina_base::{Role, device::DeviceName, shell, token::read_token};
 use tina_net::{
-    auth::token_for,
+    auth::{role_of_token, token_file_for, token_for},
     client::{ClientIdentity, ClientOptions},
     listener::{ListenOptions, ServerTls},
     tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE, read_pem},
@@ -61,7 +61,8 @@ impl Credentials {
             }),
             _ => None,
         };
-        let token = read_token(self.token_file.as_deref())?;
+        let token_file = token_file_for(url, self.token_file.as_deref())?;
+        let token = read_token(token_file.as_deref())?;
         Ok(ClientOptions {
             url: url.to_owned(),
             token: token.map(|token| token_for(role, &token)),
@@ -97,22 +98,55 @@ impl Port {
     pub(crate) fn options(
         &self,
         address: &str,
-    ) -> Result<(ListenOptions, Option<String>), Failure> {
+    ) -> Result<(ListenOptions, Option<PortToken>), Failure> {
         let options = ListenOptions {
             address: address.to_owned(),
             tls: ServerTls::read(&self.tls_cert, &self.tls_key, &self.tls_client_ca)?,
             insecure: self.insecure,
         };
-        Ok((options, read_token(self.token_file.as_deref())?))
+        let mut file = self.token_file.clone();
+        if self.tls_client_ca.is_none() {
+            file = token_file_for(address, file.as_deref())?;
+        }
+        Ok((options, PortToken::read(file)?))
+    }
+}
+
+/// The token that the clients of a port must send.
+pub(crate) struct PortToken {
+    text: String,
+    /// This is `None` if the token is from `TINA_TOKEN`.
+    file: Option<PathBuf>,
+}
+
+impl PortToken {
+    pub(crate) fn read(file: Option<PathBuf>) -> Result<Option<Self>, Failure> {
+        Ok(read_token(file.as_deref())?.map(|text| Self { text, file }))
+    }
+
+    pub(crate) fn text(&self) -> &str {
+        &self.text
     }
 
     /// Returns a shell expression that expands to the token, so that printed commands don't reveal
     /// it.
-    pub(crate) fn token_for_shells(&self) -> String {
-        match &self.token_file {
+    pub(crate) fn for_shells(&self) -> String {
+        match &self.file {
             Some(file) => format!("$(cat '{}')", file.display()),
             None => "$TINA_TOKEN".to_owned(),
         }
+    }
+
+    /// Returns a line that says how to get the token with which a browser signs in.
+    pub(crate) fn sign_in_hint(&self, role: Role) -> String {
+        if role_of_token(&self.text).is_some() {
+            return format!("  its token: echo {}", self.for_shells());
+        }
+        let Some(file) = &self.file else {
+            return format!("  its token: tina token --role {role}");
+        };
+        let file = shell::argument(&file.to_string_lossy());
+        format!("  its token: tina token --role {role} --token-file {file}")
     }
 }
 

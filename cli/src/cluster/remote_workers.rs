@@ -5,16 +5,15 @@
 //! is resumed, and for later runs.
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions},
-    io::{self, Write as _},
+    fs::{self, File},
+    io,
     net::{Ipv4Addr, SocketAddr},
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::{self, Path, PathBuf},
 };
 
-use tina_base::{Role, atomic_file::replace_file, host::is_loopback_ip, shell};
+use tina_base::{Role, atomic_file::replace_file, host::is_loopback_ip, private_folder, shell};
 use tina_config::{DEFAULT_ADDRESS, RunConfig};
-use tina_net::auth::new_secret;
+use tina_net::auth::create_secret_file;
 use tina_run::attempt;
 
 use crate::{
@@ -161,11 +160,7 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> FileError {
 }
 
 fn create_private_folder(folder: &Path) -> Result<(), FileError> {
-    if let Some(parent) = folder.parent() {
-        fs::create_dir_all(parent).map_err(failed(parent))?;
-    }
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    created.map_err(failed(folder))
+    private_folder::create(folder).map_err(failed(folder))
 }
 
 /// Keeps runs that start together from creating the same credentials, until the file is closed.
@@ -179,15 +174,9 @@ fn lock_credentials(folder: &Path) -> Result<File, FileError> {
 
 /// Returns the file with the cluster's secret, which is created on first use.
 fn secret_file(folder: &Path) -> Result<PathBuf, Failure> {
-    let _lock = lock_credentials(folder)?;
+    create_private_folder(folder)?;
     let path = folder.join("token");
-    if !path.exists() {
-        let secret = new_secret()?;
-        let mut options = OpenOptions::new();
-        let opened = options.write(true).create_new(true).mode(0o600).open(&path);
-        let written = opened.and_then(|mut file| file.write_all(secret.as_bytes()));
-        written.map_err(failed(&path))?;
-    }
+    create_secret_file(&path)?;
     Ok(path)
 }
 

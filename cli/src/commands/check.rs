@@ -97,7 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
     let checked = Checked::new(config, path, Target::ThisMachine)?;
     if args.json {
-        println!("{}", to_json(&checked));
+        print_json(&to_json(&checked));
         return Ok(());
     }
     print_config(&checked, path, args)
@@ -110,6 +110,10 @@ fn print_keys(wanted: Option<&str>) -> Result<(), Failure> {
     }
     print!("{keys}");
     Ok(())
+}
+
+fn print_json(json: &serde_json::Value) {
+    println!("{}", tina_base::without_passwords(&json.to_string()));
 }
 
 fn to_json(checked: &Checked) -> serde_json::Value {

@@ -13,6 +13,7 @@ use tina_data::{
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_prepare::load_config;
 use tina_reward::calls::display_reference;
+use tina_run::examples;
 
 use crate::{Failure, cpu_threads};
 
@@ -97,8 +98,14 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let source: ModelSource = config.model.source.parse()?;
     let mut text = tina_model::open_text(&source)?;
     text.config.extend_context(config.model.longer_context())?;
+    let mut separation = examples::initial_separation(&config)?;
+    // The dataset can be inspected on a machine that lacks the suites.
+    if let Err(error) = separation.add_suites(&config, &text) {
+        eprintln!("note: the prompts of eval.suites are not left out here: {error}");
+    }
     let renderer = PromptRenderer::new(&config, &mut text)?;
-    let data = load(&config, &renderer)?;
+    let options = &ReaderOptions::DEFAULT;
+    let data = Dataset::read(&config, &renderer, options, &separation, &print_note)?;
     config.settle_steps(data.train_len());
     let derived = tina_prepare::fill_unset(&mut config, &text, &data);
     let summary = summarize(&config, &data, &text)?;
@@ -115,8 +122,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 
 /// Loads a config's dataset, and prints the progress of a long read.
 pub(super) fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Dataset, Failure> {
-    let options = &ReaderOptions::DEFAULT;
-    Ok(Dataset::read(config, renderer, options, &print_note)?)
+    Ok(examples::read_for_new_run(config, renderer, &print_note)?)
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "the signature of a callback")]
@@ -289,13 +295,8 @@ fn source_lines(report: &SourceReport, note: &str) -> Vec<String> {
         "dropped for their answer (data.answer)",
     );
     count(report.in_held_out, "dropped: also in data.held_out_source");
-    match report.conflicting {
-        0 => count(report.repeated, "dropped: duplicate prompt"),
-        other => count(
-            report.repeated,
-            &format!("dropped: duplicate prompt, {other} of them with a different answer"),
-        ),
-    }
+    count(report.in_suites, "dropped: also in eval.suites");
+    count(report.repeated, "dropped: duplicate");
     count(report.merged, "merged with a row that has the same input");
     count(
         report.near_held_out,
@@ -352,7 +353,6 @@ mod tests {
             not_asked: vec!["Equation".to_owned(), "Type".to_owned()],
             rows: 10,
             repeated: 2,
-            conflicting: 1,
             train: 8,
             ..SourceReport::default()
         };
@@ -361,7 +361,7 @@ mod tests {
             [
                 "x.jsonl (question: \"Question\" with Body, answer: \"Answer\"), 25.0 % of the prompts",
                 "       10  rows",
-                "        2  dropped: duplicate prompt, 1 of them with a different answer",
+                "        2  dropped: duplicate",
                 "        8  to train on",
                 "    not in the prompt: Equation, Type"
             ]

@@ -29,7 +29,7 @@ enum ExportFormat {
 ///
 /// Writes the model with the adapter merged into its weights: a folder that transformers loads, or a GGUF file
 /// for llama.cpp, with a Modelfile for Ollama. Both come with a model card that has the run's results. Reports how
-/// much of the adapter's update survives rounding, and warns if the data type is too coarse for it.
+/// much of the adapter's update survives rounding, and refuses a data type that is too coarse for it, unless --dtype names it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Run, e.g. runs/NAME for its best adapter, NAME@latest, NAME@15 or NAME@base; or the folder of an adapter
@@ -82,10 +82,11 @@ impl Args {
     fn input(&self) -> Result<ExportInput, Failure> {
         if self.run.join(ADAPTER_CONFIG).is_file() {
             if self.adapter.is_some() {
-                eprintln!(
-                    "warning: --adapter has no effect, because {} is itself an adapter",
-                    self.run.display()
-                );
+                let run = self.run.display();
+                return Err(format!(
+                    "{run} is itself an adapter; remove --adapter, or name its run"
+                )
+                .into());
             }
             return Ok(ExportInput::Adapter(self.run.clone()));
         }

@@ -297,8 +297,8 @@ fn describe(draft: &Draft, dataset: &Dataset) {
     let has_answers = !draft.kind().is_for_checker();
     if has_answers && conflicting > 0 {
         println!(
-            "{conflicting} of the duplicates have another answer than the row that is kept; if all their \
-             answers apply, use --task labels or --task text"
+            "{conflicting} rows repeat a question with another answer, and each is an example of its own; if \
+             all their answers apply, use --task labels or --task text"
         );
     }
     let mut first = dataset.train().take(100);

@@ -67,7 +67,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         }
     };
     let id = super::process_id(args.id.as_deref(), "learner-rank")?;
-    let mut client = args.credentials.client_options("", Role::Learner)?;
+    // The address in a run's folder is for ranks on the learner's machine.
+    let address = args.learner.as_deref().unwrap_or("localhost");
+    let mut client = args.credentials.client_options(address, Role::Learner)?;
     client.run_id.clone_from(&args.run_id);
     if let (None, Some(run)) = (&args.run_id, run_dir) {
         // A learner that was killed leaves its address in the folder.

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use clap::ValueEnum;
 use serde_json::json;
-use tina_base::{shell, threads};
+use tina_base::{Role, shell, threads};
 use tina_config::AdapterName;
 use tina_dashboard::{ModelApi, Runs};
 use tina_data::QuestionTemplate;
@@ -19,7 +19,10 @@ use tina_serve::{
 };
 
 use crate::{
-    Failure, arguments, cluster::connection::Port, commands::data::print_note, policy, shutdown,
+    Failure, arguments,
+    cluster::connection::{Port, PortToken},
+    commands::data::print_note,
+    policy, shutdown,
 };
 
 /// Selects the user messages to which the run's prompt template is applied.
@@ -91,13 +94,17 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let adapter = args.adapter.unwrap_or(AdapterName::DEFAULT);
     let runs = runs.map(|runs| runs.with_api(ModelApi::Own).with_adapter(adapter));
     let dashboard = |admission| runs.map(|runs| tina_dashboard::router(runs, admission));
-    let (url, _) = tina_serve::serve(served, &options, token.as_deref(), dashboard).await?;
+    let text = token.as_ref().map(PortToken::text);
+    let (url, _) = tina_serve::serve(served, &options, text, dashboard).await?;
     println!("{url}/v1  (Ctrl-C stops it)");
     if served_run {
         println!("Chat in a browser: {url}/#view=ask");
+        if let Some(token) = &token {
+            println!("{}", token.sign_in_hint(Role::Operator));
+        }
     }
     if let Some(usage) = usage {
-        let token = token.map(|_| format!(" --oauth2-bearer \"{}\"", args.port.token_for_shells()));
+        let token = token.map(|token| format!(" --oauth2-bearer \"{}\"", token.for_shells()));
         let (path, body) = (usage.path, shell::quoted(&usage.body.to_string()));
         println!("{}", usage.rule);
         println!(

@@ -7,15 +7,20 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use tina_base::shell;
+use tina_base::Role;
 use tina_config::RunConfig;
+use tina_coordinator::services::Services;
 use tina_dashboard::{ModelApi, Runs, serve, serve_with_routes};
 use tina_net::listener::{ListenOptions, ServerTls};
 use tina_proto::v1::RunStatus;
 use tokio::sync::watch;
 
 use super::serve::RunLoader;
-use crate::{Failure, arguments, cluster::connection, policy, shutdown};
+use crate::{
+    Failure, arguments,
+    cluster::connection::{self, PortToken},
+    policy, shutdown,
+};
 
 /// Serve the dashboard: curves, completions, configs and logs of runs; chat with their models and
 /// give feedback
@@ -43,8 +48,12 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         loader.load(&arguments::open_run(&folder, None)?)
     };
     let models = |admission| tina_serve::lazy_model_router(load, admission);
-    let (url, _) = serve_with_routes(runs, &options, token.as_deref(), models).await?;
+    let text = token.as_ref().map(PortToken::text);
+    let (url, _) = serve_with_routes(runs, &options, text, models).await?;
     println!("{url}  (Ctrl-C stops it)");
+    if let Some(token) = &token {
+        println!("{}", token.sign_in_hint(Role::Operator));
+    }
     shutdown::requested(None).await;
     Ok(())
 }
@@ -52,8 +61,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 /// The dashboard of the run that this process coordinates.
 pub(crate) struct RunDashboard {
     options: ListenOptions,
-    token: Option<String>,
-    token_file: Option<String>,
+    token: Option<PortToken>,
     /// Whether the dashboard listens only on loopback.
     local: bool,
     status: watch::Sender<Arc<RunStatus>>,
@@ -81,8 +89,7 @@ impl RunDashboard {
                 tls,
                 insecure: cluster.insecure,
             },
-            token: config.token()?,
-            token_file: cluster.token_file.clone(),
+            token: PortToken::read(Services::token_file(cluster)?)?,
             local: address.ip().is_loopback(),
             status: watch::Sender::default(),
             served: OnceLock::new(),
@@ -98,7 +105,8 @@ impl RunDashboard {
         let serve = async || -> Result<String, Failure> {
             let runs = Runs::open(all.unwrap_or(run_dir))?.with_status(self.status.subscribe());
             let runs = self.served.get_or_init(|| runs).clone();
-            Ok(serve(runs, &self.options, self.token.as_deref()).await?.0)
+            let token = self.token.as_ref().map(PortToken::text);
+            Ok(serve(runs, &self.options, token).await?.0)
         };
         let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
         match serve().await {
@@ -108,11 +116,10 @@ impl RunDashboard {
     }
 
     fn token_hint(&self) -> String {
-        let Some(file) = &self.token_file else {
-            return String::new();
-        };
-        let file = shell::argument(file);
-        format!("\n  its token: tina token --role reader --token-file {file}")
+        match &self.token {
+            Some(token) => format!("\n{}", token.sign_in_hint(Role::Reader)),
+            None => String::new(),
+        }
     }
 
     pub(crate) fn publish_status(&self, status: Arc<RunStatus>) {

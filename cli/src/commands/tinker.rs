@@ -11,7 +11,7 @@ use tina_tinker::TinkerOptions;
 
 use crate::{
     Failure,
-    cluster::connection::Port,
+    cluster::connection::{Port, PortToken},
     policy::{Compute, plain_model},
     shutdown,
 };
@@ -56,9 +56,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     for name in &args.names {
         write_tokenizer(Path::new(name), &host.served)?;
     }
-    let (url, _) = tina_tinker::serve(host, &options, token.as_deref()).await?;
+    let text = token.as_ref().map(PortToken::text);
+    let (url, _) = tina_tinker::serve(host, &options, text).await?;
     let key = match token {
-        Some(_) => args.port.token_for_shells(),
+        Some(token) => token.for_shells(),
         None => "local".to_owned(),
     };
     println!("TINKER_BASE_URL={url} TINKER_API_KEY=tml-{key}  (Ctrl-C stops it)");

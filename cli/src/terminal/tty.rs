@@ -16,9 +16,15 @@ use crossterm::{
     cursor::{Hide, Show},
     event::{self, Event, KeyEvent},
     execute,
+    style::Colored,
     terminal::{self, DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen},
 };
-use ratatui_core::{backend::Backend as _, buffer::Buffer, layout::Size};
+use ratatui_core::{
+    backend::Backend as _,
+    buffer::Buffer,
+    layout::Size,
+    style::{Color, Style},
+};
 use ratatui_crossterm::CrosstermBackend;
 use rustix::{
     process::{self, Signal},
@@ -79,7 +85,12 @@ impl Tty {
     }
 
     /// Writes only the changed cells, which keeps a slow connection responsive.
-    pub(crate) fn draw(&mut self, frame: Buffer) -> io::Result<()> {
+    pub(crate) fn draw(&mut self, mut frame: Buffer) -> io::Result<()> {
+        // With NO_COLOR, crossterm resets all attributes at each change of colour, and so removes bold.
+        if Colored::ansi_color_disabled_memoized() {
+            frame.set_style(frame.area, Style::new().fg(Color::Reset).bg(Color::Reset));
+        }
+
         let mut backend = CrosstermBackend::new(BufWriter::new(io::stdout()));
         let shown = match self.shown.take() {
             Some(shown) if shown.area == frame.area => shown,

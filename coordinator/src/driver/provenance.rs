@@ -122,16 +122,7 @@ async fn store_examples(
 /// Returns the warnings about the config, and about inputs that differ from those of earlier training.
 pub(super) fn warnings(config: &RunConfig, training: &Training) -> Vec<String> {
     let record = &training.record;
-    let mut warnings = Vec::from_iter(record.initial_tokenizer_warning().map(str::to_owned));
-    warnings.extend(record.template_warnings(config));
-    warnings.extend(config.nccl_warning());
-    warnings.extend(config.kl_penalty_warning().map(str::to_owned));
-    if !config.has_teacher() && config.teacher.weight != 1.0 {
-        warnings.push(
-            "teacher.weight has no effect without a teacher; set teacher.source, or remove it"
-                .to_owned(),
-        );
-    }
+    let mut warnings = tina_prepare::start_warnings(config, Some(record));
     // A script's run has its own note about changed rows.
     if training.caller.is_none() {
         warnings.extend(record.changed_rows_warning().map(str::to_owned));

@@ -2,7 +2,7 @@
 //! take turns, so only the first one samples.
 
 use std::{
-    fs::{self, File, TryLockError},
+    fs::{File, TryLockError},
     future::pending,
     sync::Arc,
     time::Duration,
@@ -78,7 +78,7 @@ async fn wait_for_turn(
     let folder = measurement.config.run_dir();
     let path = folder.join(TURN_LOCK);
     let failed = |source| FolderError::file(&path, &source);
-    fs::create_dir_all(&folder).map_err(failed)?;
+    tina_base::private_folder::create(&folder).map_err(failed)?;
     let file = File::options().create(true).append(true).open(&path);
     let file = file.map_err(failed)?;
 

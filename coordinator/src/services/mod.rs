@@ -19,7 +19,7 @@ mod status;
 mod streams;
 
 use std::{
-    path::Path,
+    path::PathBuf,
     sync::{Arc, atomic::AtomicU64},
 };
 
@@ -31,7 +31,7 @@ use tina_base::{
 use tina_config::{ClusterSection, DEFAULT_ADDRESS};
 use tina_net::{
     adapters::AdapterStore,
-    auth::{AuthGate, AuthPolicy, role_of_token},
+    auth::{AuthGate, AuthPolicy, Permission, SecretFileError, role_of_token, token_file_for},
     listener::{ListenError, ListenOptions, Listener, ServerTls},
     platform::Routers,
     refusals::RefusalLog,
@@ -72,6 +72,8 @@ pub enum ServiceError {
     Listen(#[from] ListenError),
     #[error(transparent)]
     Token(#[from] TokenError),
+    #[error(transparent)]
+    SecretFile(#[from] SecretFileError),
     #[error(transparent)]
     Pem(#[from] PemError),
     #[error(
@@ -139,8 +141,17 @@ impl Services {
         Self::bind_port(cluster, PortChoice::AnyIfTaken).await
     }
 
+    /// Returns the file with the secret that guards the run's ports, if they have one.
+    pub fn token_file(cluster: &ClusterSection) -> Result<Option<PathBuf>, SecretFileError> {
+        let configured = cluster.token_file.as_ref().map(PathBuf::from);
+        if cluster.tls_client_ca.is_some() {
+            return Ok(configured);
+        }
+        token_file_for(&cluster.listen, configured.as_deref())
+    }
+
     async fn bind_port(cluster: &ClusterSection, port: PortChoice) -> Result<Self, ServiceError> {
-        let secret = read_token(cluster.token_file.as_deref().map(Path::new))?;
+        let secret = read_token(Self::token_file(cluster)?.as_deref())?;
         if let Some(role) = secret.as_deref().and_then(role_of_token) {
             return Err(ServiceError::RoleToken(role));
         }
@@ -218,6 +229,34 @@ async fn report_health(health: &HealthReporter, status: ServingStatus) {
     }
 }
 
+type Methods = &'static [(&'static str, Permission)];
+
+const HEALTH: Methods = &[("Check", Permission::Public), ("Watch", Permission::Public)];
+const ROLLOUTS: Methods = &[("Work", Permission::Sample)];
+const LEARNING: Methods = &[("Learn", Permission::Train)];
+const ADAPTERS: Methods = &[
+    ("Fetch", Permission::FetchAdapters),
+    ("Publish", Permission::Train),
+];
+const MODELS: Methods = &[
+    ("Describe", Permission::Sample),
+    ("Fetch", Permission::Sample),
+];
+const STATUS: Methods = &[
+    ("GetStatus", Permission::Read),
+    ("WatchStatus", Permission::Read),
+];
+const CONTROL: Methods = &[
+    ("Pause", Permission::Operate),
+    ("Resume", Permission::Operate),
+    ("Stop", Permission::Operate),
+    ("Scale", Permission::Operate),
+    ("Drain", Permission::Operate),
+    ("Update", Permission::Operate),
+    ("Reload", Permission::Operate),
+];
+const REFLECTION: Methods = &[("ServerReflectionInfo", Permission::AnyRole)];
+
 fn routes(
     server: Server,
     shared: &Arc<Shared>,
@@ -240,16 +279,19 @@ fn routes(
     let reflection_v1alpha = LazyReflection::new(|| reflection::builder().build_v1alpha());
     server
         .max_concurrent_streams(64)
-        // Health checks need no token.
-        .add_service(AuthGate::public(health_service, admission.clone()))
-        .add_service(AuthGate::new(rollouts, admission.clone()))
-        .add_service(AuthGate::new(learning, admission.clone()))
-        .add_service(AuthGate::new(adapters, admission.clone()))
-        .add_service(AuthGate::new(models, admission.clone()))
-        .add_service(AuthGate::new(status, admission.clone()))
-        .add_service(AuthGate::new(control, admission.clone()))
-        .add_service(AuthGate::new(reflection_v1, admission.clone()))
-        .add_service(AuthGate::new(reflection_v1alpha, admission.clone()))
+        .add_service(AuthGate::new(health_service, admission.clone(), HEALTH))
+        .add_service(AuthGate::new(rollouts, admission.clone(), ROLLOUTS))
+        .add_service(AuthGate::new(learning, admission.clone(), LEARNING))
+        .add_service(AuthGate::new(adapters, admission.clone(), ADAPTERS))
+        .add_service(AuthGate::new(models, admission.clone(), MODELS))
+        .add_service(AuthGate::new(status, admission.clone(), STATUS))
+        .add_service(AuthGate::new(control, admission.clone(), CONTROL))
+        .add_service(AuthGate::new(reflection_v1, admission.clone(), REFLECTION))
+        .add_service(AuthGate::new(
+            reflection_v1alpha,
+            admission.clone(),
+            REFLECTION,
+        ))
 }
 
 /// Raises the soft limit on open files to the hard limit. The default is often only 1,024, and each
@@ -270,6 +312,8 @@ pub fn allow_connections() {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     #[tokio::test]

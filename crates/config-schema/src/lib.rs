@@ -5,7 +5,8 @@
 //! - [`ConfigReader`] reads them from a [`tree`], which records where each value was written, and
 //!   collects all errors.
 //! - `values` has the types that a key can have ([`FromNode`]), `arguments` arbitrary tables, and
-//!   `ranges` the range checks. `change` says when a key may change, and what that invalidates.
+//!   `ranges` the range checks. `change` says when a key may change, and what that invalidates,
+//!   and `visibility` how much of its value may be shared.
 
 mod arguments;
 mod change;
@@ -14,6 +15,7 @@ mod reader;
 mod section;
 pub mod tree;
 mod values;
+mod visibility;
 
 pub use arguments::Arguments;
 pub use change::{Artifact, ChangeRule, Mutability};
@@ -23,3 +25,4 @@ pub use section::{KeyInfo, Reload, Section, SectionInfo, join_doc};
 /// Re-exported because the macros' expansions use it.
 pub use toml;
 pub use values::{FromNode, mistyped};
+pub use visibility::Visibility;

@@ -2,7 +2,7 @@
 //! its defaults and its documentation.
 
 use crate::{
-    ChangeRule, ConfigReader,
+    ChangeRule, ConfigReader, Visibility,
     tree::{Entry, Node},
 };
 
@@ -25,6 +25,7 @@ pub struct KeyInfo {
     pub is_live: bool,
     /// Which processes must reload when the key changes.
     pub reload: Reload,
+    pub visibility: Visibility,
     pub doc: String,
 }
 
@@ -88,6 +89,8 @@ pub fn join_doc(lines: &[&str]) -> String {
 /// - `#[range = 1..=9]`, or any other range, for a number; `#[range = 2.., "why"]` gives the reason with
 ///   the error
 /// - `#[check = name]`: a function that returns an error message for an invalid value
+/// - `#[public = Text]`: how much of a text may be shown in a report, on a model card or in a tracker
+///   ([`Visibility`]). Without it, only numbers, booleans and choices are shown.
 #[macro_export]
 macro_rules! section {
     (
@@ -103,6 +106,7 @@ macro_rules! section {
                 $(#[unit = $unit:literal])?
                 $(#[range = $range:expr $(, $why:literal)?])?
                 $(#[check = $check:expr])?
+                $(#[public = $public:ident])?
                 $field:ident : $type:ty $(= $default:expr)?;
             )*
         }
@@ -135,6 +139,7 @@ macro_rules! section {
                             change: $crate::section!(@change _usual_change $(, $change $($($artifact)*)?)?),
                             is_live: $crate::section!(@live $($live)?),
                             reload: $crate::section!(@reload _usual $(, $reload)?),
+                            visibility: $crate::section!(@public $type $(, $public)?),
                             doc: $crate::join_doc(&[$($doc),*]),
                         }
                     }),*],
@@ -176,6 +181,8 @@ macro_rules! section {
     (@live $live:literal) => { $live };
     (@reload $usual:expr) => { $usual };
     (@reload $usual:expr, $own:ident) => { $crate::Reload::$own };
+    (@public $type:ty) => { <$type as $crate::FromNode>::visibility() };
+    (@public $type:ty, $own:ident) => { $crate::Visibility::$own };
     (@default) => { None };
     (@default $default:expr) => { Some($default) };
 }
@@ -214,6 +221,9 @@ macro_rules! by_name {
             fn kind() -> String {
                 let names = $all.map(|value| format!("\"{}\"", $name(value)));
                 format!("one of {}", names.join(", "))
+            }
+            fn visibility() -> $crate::Visibility {
+                $crate::Visibility::Choices($all.map(|value| $name(value)).to_vec())
             }
             fn read(
                 node: &$crate::tree::Node,

@@ -1,7 +1,7 @@
 //! The types that a key can have: how each is read, described, and written back as TOML.
 
 use crate::{
-    ConfigReader, Section,
+    ConfigReader, Section, Visibility,
     tree::{Location, Node, Tree},
 };
 
@@ -17,6 +17,10 @@ pub trait FromNode: Sized {
     /// Describes the type for error messages.
     fn expected() -> String {
         Self::kind()
+    }
+    /// Applies to the keys of this type that declare no visibility.
+    fn visibility() -> Visibility {
+        Visibility::Private
     }
     /// Reads the value. Returns `None`, after reporting an error, if it has the wrong type.
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self>;
@@ -134,6 +138,9 @@ impl<T: FromNode> FromNode for Option<T> {
     fn expected() -> String {
         T::expected()
     }
+    fn visibility() -> Visibility {
+        T::visibility()
+    }
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         T::read(node, path, reader).map(Some)
     }
@@ -151,6 +158,9 @@ impl<T: FromNode> FromNode for Vec<T> {
             .find_map(|article| kind.strip_prefix(article));
         let items = items.unwrap_or(&kind);
         format!("a list of {items}")
+    }
+    fn visibility() -> Visibility {
+        T::visibility()
     }
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let Tree::Array(items) = &node.tree else {
@@ -176,6 +186,9 @@ impl<T: Section> FromNode for T {
     }
     fn example_table() -> Option<String> {
         Some(format!("{{ {} = ... }}", T::KEYS.first()?))
+    }
+    fn visibility() -> Visibility {
+        Visibility::Table(T::section_info().keys)
     }
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         T::from_node(Some(node), path, reader)

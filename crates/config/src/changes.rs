@@ -118,7 +118,8 @@ impl SettingChange {
 
 impl fmt::Display for SettingChange {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}: was {}, is {}", self.key, self.was, self.is)
+        let text = format!("{}: was {}, is {}", self.key, self.was, self.is);
+        out.write_str(&tina_base::without_passwords(&text))
     }
 }
 

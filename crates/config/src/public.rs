@@ -1,27 +1,21 @@
 //! The settings as they may be shown outside the user's machine: in a report, on a model card or in
 //! a tracker.
 //!
-//! Numbers, booleans and Tina's own choices are shown. Any other text is shown only as far as this
-//! file allows it for its key, so a new key is private until it is listed here.
+//! Numbers, booleans and Tina's own choices are shown. Any other text is shown only as far as its
+//! key's declaration allows with `#[public]`, so a new key is private.
 
 use std::path::Path;
 
-use tina_config_schema::toml::{Table, Value};
+use tina_config_schema::{
+    Visibility,
+    toml::{Table, Value},
+};
 
 use crate::{RunConfig, SetKey, SettingChange, is_script};
 
 /// What stands in place of a value that isn't shown.
 pub const OMITTED: &str = "(omitted)";
 
-/// These keys hold names, or text that a model reads or writes.
-const TEXTS: &str = "name reward function language device rank_devices model_names \
-    question_field question_fields answer_field answer_fields reasoning_field context_fields \
-    constraint_field signature_from solution_field tests_field filter \
-    prompt_template answer_template system_prompt chat_template_kwargs criteria \
-    stop end_token choices regex after pattern target_pattern ground_truth_after";
-/// These keys name files, folders or repositories.
-const LOCATIONS: &str = "source sources held_out_source init_from adapter chat_template tools schema \
-    path advantage_path interpreter suites";
 /// A source with such a prefix is the same on every machine.
 const SCHEMES: [&str; 3] = ["hf:", "wheel:", "arithmetic:"];
 
@@ -53,19 +47,6 @@ impl SettingChange {
             was: public_toml(&self.key, &self.was),
             is: public_toml(&self.key, &self.is),
         }
-    }
-
-    /// Reads a change in the form in which it is displayed, because that is how forks store it.
-    pub fn from_text(text: &str) -> Option<Self> {
-        let (key, values) = text.split_once(": was ")?;
-        let is_value = |text: &str| text == "unset" || text.parse::<Value>().is_ok();
-        let mut splits = values.match_indices(", is ");
-        let (at, separator) = splits.find(|(at, _)| is_value(&values[..*at]))?;
-        Some(Self {
-            key: key.to_owned(),
-            was: values[..at].to_owned(),
-            is: values[at + separator.len()..].to_owned(),
-        })
     }
 }
 
@@ -107,53 +88,72 @@ fn public_section(section: &str, value: &Value) -> Value {
     }
 }
 
+/// Several kinds of reward may declare a key of one name, and then they must agree on what is shown.
+/// One of Tina's own choices is no secret, whichever kind offers it.
 fn public_value(section: &str, name: &str, value: &Value) -> Value {
-    if is_listed(TEXTS, name) {
-        return value.clone();
+    let mut shown = Vec::new();
+    for (own, key) in RunConfig::schema() {
+        if *own != section || key.name != name {
+            continue;
+        }
+        let part = visible_part(&key.visibility, value);
+        if matches!(key.visibility, Visibility::Choices(_)) && part == *value {
+            return part;
+        }
+        shown.push(part);
     }
-    match value {
-        Value::Integer(_) | Value::Float(_) | Value::Boolean(_) => value.clone(),
-        Value::String(text) => public_text(section, name, text).into(),
-        Value::Array(words) if name == "command" => {
+    shown.dedup();
+    match &shown[..] {
+        [agreed] => agreed.clone(),
+        _ => visible_part(&Visibility::Private, value),
+    }
+}
+
+fn visible_part(visibility: &Visibility, value: &Value) -> Value {
+    match (visibility, value) {
+        (Visibility::Text, _) | (_, Value::Integer(_) | Value::Float(_) | Value::Boolean(_)) => {
+            value.clone()
+        }
+        (_, Value::String(text)) => visible_text(visibility, text).into(),
+        (Visibility::Command, Value::Array(words)) => {
             let words = Vec::from_iter(words.iter().filter_map(Value::as_str));
             public_command(&words).into()
         }
-        Value::Array(items) => Value::Array(
-            items
-                .iter()
-                .map(|item| public_value(section, name, item))
-                .collect(),
-        ),
-        // A mixture's datasets and the workers are tables with keys of their section.
-        Value::Table(_) if name == "sources" || name == "workers" => public_section(section, value),
-        Value::Table(arguments) if name == "kwargs" => {
-            map_values(arguments, |_, value| public_argument(value))
+        (_, Value::Array(items)) => {
+            let items = items.iter().map(|item| visible_part(visibility, item));
+            Value::Array(items.collect())
         }
-        Value::Table(_) | Value::Datetime(_) => OMITTED.into(),
+        (Visibility::Table(keys), Value::Table(table)) => map_values(table, |name, value| {
+            let key = keys.iter().find(|key| key.name == name);
+            visible_part(
+                key.map_or(&Visibility::Private, |key| &key.visibility),
+                value,
+            )
+        }),
+        // The keys of a nested table are the user's text too.
+        (Visibility::Arguments, Value::Table(arguments)) => map_values(arguments, |_, value| {
+            visible_part(&Visibility::Private, value)
+        }),
+        (_, Value::Table(_) | Value::Datetime(_)) => OMITTED.into(),
     }
 }
 
-fn public_text<'a>(section: &str, name: &str, text: &'a str) -> &'a str {
-    let is_inline_schema = name == "schema" && text.trim_start().starts_with('{');
-    if is_choice(section, name, text) || is_inline_schema {
-        return text;
-    }
-    // A server may call its model by a repository's name, or by a path.
+fn visible_text<'a>(visibility: &Visibility, text: &'a str) -> &'a str {
     let is_repository = !text.starts_with(['/', '.', '~']) && text.matches('/').count() == 1;
-    if name == "model" && is_repository {
-        return text;
+    match visibility {
+        Visibility::Text => text,
+        Visibility::Choices(choices) if choices.contains(&text) => text,
+        Visibility::JsonOrLocation if text.trim_start().starts_with('{') => text,
+        Visibility::ModelName if is_repository => text,
+        Visibility::Location | Visibility::JsonOrLocation | Visibility::ModelName => {
+            public_location(text)
+        }
+        Visibility::Private
+        | Visibility::Choices(_)
+        | Visibility::Command
+        | Visibility::Arguments
+        | Visibility::Table(_) => OMITTED,
     }
-    if name == "model" || is_listed(LOCATIONS, name) {
-        return public_location(text);
-    }
-    OMITTED
-}
-
-/// The description of a key's type quotes its choices.
-fn is_choice(section: &str, name: &str, text: &str) -> bool {
-    let quoted = format!("{text:?}");
-    let mut keys = RunConfig::schema().iter();
-    keys.any(|(own, key)| *own == section && key.name == name && key.kind.contains(&quoted))
 }
 
 /// Returns the name of a file or folder without its directories, or a source such as `hf:ORG/NAME`.
@@ -183,15 +183,6 @@ pub fn public_command<'a>(words: &[&'a str]) -> Vec<&'a str> {
     shown
 }
 
-/// The keys of a nested table are the user's text too.
-fn public_argument(value: &Value) -> Value {
-    match value {
-        Value::Integer(_) | Value::Float(_) | Value::Boolean(_) => value.clone(),
-        Value::Array(items) => Value::Array(items.iter().map(public_argument).collect()),
-        Value::String(_) | Value::Table(_) | Value::Datetime(_) => OMITTED.into(),
-    }
-}
-
 fn map_values(table: &Table, public: impl Fn(&str, &Value) -> Value) -> Value {
     let entries = table.iter();
     Value::Table(
@@ -199,10 +190,6 @@ fn map_values(table: &Table, public: impl Fn(&str, &Value) -> Value) -> Value {
             .map(|(name, value)| (name.clone(), public(name, value)))
             .collect(),
     )
-}
-
-fn is_listed(names: &str, name: &str) -> bool {
-    names.split(' ').any(|listed| listed == name)
 }
 
 #[cfg(test)]
@@ -218,16 +205,42 @@ mod tests {
                     + &public_at(&path, &secret.into()).to_string();
                 assert_eq!(
                     shown.contains("SECRET"),
-                    is_listed(TEXTS, key.name),
+                    matches!(key.visibility, Visibility::Text),
                     "{path}"
                 );
             }
         }
-        for name in TEXTS.split(' ').chain(LOCATIONS.split(' ')) {
-            assert!(
-                RunConfig::schema().iter().any(|(_, key)| key.name == name),
-                "{name}"
-            );
+    }
+
+    #[test]
+    fn a_new_key_is_private_whatever_its_name() {
+        tina_config_schema::section! {
+            Server {
+                /// Write "SECRET" here.
+                name: String;
+                pattern: Vec<String>;
+                source: Option<String>;
+                #[public = Text]
+                label: String;
+            }
+        }
+        let table =
+            "{name='SECRET', pattern=['SECRET'], source='SECRET', label='a', filter='SECRET'}";
+        let visibility = <Server as tina_config_schema::FromNode>::visibility();
+        let shown = visible_part(&visibility, &table.parse().unwrap());
+        assert_eq!(shown, table.replace("SECRET", OMITTED).parse().unwrap());
+    }
+
+    #[test]
+    fn every_choice_is_shown() {
+        for (section, key) in RunConfig::schema() {
+            if let Visibility::Choices(choices) = &key.visibility {
+                let path = format!("{section}.{}", key.name);
+                assert!(
+                    choices.iter().all(|choice| is_public_value(&path, choice)),
+                    "{path}"
+                );
+            }
         }
     }
 
@@ -270,15 +283,5 @@ mod tests {
                 "{key}"
             );
         }
-    }
-
-    #[test]
-    fn a_stored_change_is_read_back() {
-        let change = SettingChange {
-            key: "data.system_prompt".to_owned(),
-            was: "\"a, is b\"".to_owned(),
-            is: "unset".to_owned(),
-        };
-        assert_eq!(SettingChange::from_text(&change.to_string()), Some(change));
     }
 }

@@ -7,6 +7,8 @@ use tina_config_schema::{
 };
 use tina_model_files::{LoraModule, ModelSource};
 
+use crate::Repair;
+
 /// The address on which the coordinator listens by default. CLI commands connect to this address
 /// when the user doesn't specify a run.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7461";
@@ -69,6 +71,13 @@ pub(super) fn store(root: &Option<String>) -> Option<String> {
     error_unless(
         root.as_ref().is_none_or(is_known),
         "must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or a folder's absolute path",
+    )
+}
+
+pub(super) fn repairs(repairs: &[Repair]) -> Option<String> {
+    error_unless(
+        !repairs.contains(&Repair::Backslashes) || !repairs.contains(&Repair::JsonEscapes),
+        "\"backslashes\" and \"json_escapes\" read the same text in two ways; remove one of them",
     )
 }
 

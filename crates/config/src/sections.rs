@@ -12,7 +12,7 @@ use tina_reward::task::TaskName;
 
 use super::rules::{
     DEFAULT_ADDRESS, MAX_PROMPTS, MAX_SLOTS, MAX_TOKENS, Shares, folder_name, model_source,
-    modules, server_url, stop_strings, stop_tokens, store, teacher_source,
+    modules, repairs, server_url, stop_strings, stop_tokens, store, teacher_source,
 };
 
 choices! {
@@ -31,6 +31,7 @@ section! {
     RunSection {
         /// Name of the run. Its folder is `dir/name`.
         #[check = folder_name]
+        #[public = Text]
         name: String;
         /// Parent folder of all runs, relative to the current folder.
         dir: String = String::from("runs");
@@ -98,6 +99,7 @@ section! {
         /// `hf:ORG/NAME[@REV]` (Hugging Face hub), `wheel:PACKAGE==VERSION` (a GGUF file in a Python package), a
         /// folder in Hugging Face layout, or a `.gguf` file. Paths are relative to the config file.
         #[check = model_source]
+        #[public = Location]
         source: String;
         /// Data type of the base weights, in memory and in matmuls (accumulation is in f32).
         /// `auto`: bf16, or f32 on a CPU if the model is stored in f32 or f16. A CPU without bf16
@@ -192,6 +194,7 @@ section! {
         /// The learner reads it when the run begins; the keys above must match it. Unset: a new adapter, which at
         /// first leaves the model's output unchanged.
         /// `runs/NAME@best` and `runs/NAME@15` name an adapter of a run.
+        #[public = Location]
         init_from: Option<String> = None;
     }
 }
@@ -210,6 +213,7 @@ choices! {
     /// A change to a dataset's valid text, which only `data.repairs` can ask for.
     Repair {
         Backslashes = "backslashes",
+        JsonEscapes = "json_escapes",
         Quotes = "quotes",
         Spaces = "spaces",
         MissingValues = "missing_values",
@@ -245,28 +249,37 @@ section! {
     /// One dataset of a mixture. Unset keys take their values from `[data]`.
     SourceSection {
         /// The dataset's location, written like data.source.
+        #[public = Location]
         source: String;
         /// Sampling weight of this source, relative to the others. If no source has a weight, an
         /// epoch contains every example of every source once.
         #[range = 1e-6..=1e6, "to leave a source out, remove it"]
         weight: Option<f64> = None;
         /// Name of the dataset field (column) that holds the question.
+        #[public = Text]
         question_field: Option<String> = None;
         /// Name of the dataset field (column) that holds the reference answer.
+        #[public = Text]
         answer_field: Option<String> = None;
         /// Name of the dataset field (column) that holds the reasoning trace.
+        #[public = Text]
         reasoning_field: Option<String> = None;
         /// Names of the dataset fields that hold context, such as a passage, to place before the
         /// question.
+        #[public = Text]
         context_fields: Option<Vec<String>> = None;
         /// Template of the user message.
+        #[public = Text]
         prompt_template: Option<String> = None;
         /// Template of the reference answer.
+        #[public = Text]
         answer_template: Option<String> = None;
         /// System message.
+        #[public = Text]
         system_prompt: Option<String> = None;
         /// Filter conditions, such as `level <= 2`. Dataset rows that don't meet all of them are
         /// skipped.
+        #[public = Text]
         filter: Option<Vec<String>> = None;
         /// Which reference answers are accepted.
         answer: Option<Answers> = None;
@@ -285,6 +298,7 @@ section! {
         /// `part-*.jsonl`, relative to the config file; or a file of a dataset on the Hugging Face
         /// hub, `hf:ORG/NAME[@REV]:PATH`. `{00..09}` in a name stands for a range of files, and
         /// `{00..}` for as many as there are.
+        #[public = Location]
         source: Option<String> = None;
         /// A mixture of datasets instead of data.source. Each is a `[[data.sources]]` table with
         /// `source` and an optional sampling `weight` (without weights, an epoch contains every
@@ -294,51 +308,63 @@ section! {
         sources: Vec<SourceSection> = Vec::new();
         /// Field with the question. `a.b` is a field of a nested object, `a.0` an item of a list. If no row has a
         /// field `question`, common names are tried; `docs/dataset-formats.md` lists the main ones.
+        #[public = Text]
         question_field: String = String::from("question");
         /// Several fields that form the question together, instead of question_field, such as the
         /// features of a table. Each field that has a value becomes a line `name: value`.
+        #[public = Text]
         question_fields: Vec<String> = Vec::new();
         /// Field with the reference answer (the target). It is looked up like question_field. Pure
         /// distillation also trains on rows without one, and `""` reads none.
+        #[public = Text]
         answer_field: String = String::from("answer");
         /// Several fields that form the target together, instead of answer_field: the fields of a
         /// `record`, one flag for each label of `labels`, or the references of `text` and `rewrite`.
+        #[public = Text]
         answer_fields: Vec<String> = Vec::new();
         /// Field with the reasoning trace (chain of thought), as a text or a list of steps. SFT trains
         /// on it in the model's think tags, before the answer. A source with an answer_field of its
         /// own doesn't inherit it.
+        #[public = Text]
         reasoning_field: Option<String> = None;
         /// The kind of target, which decides how it is read, written and measured; see
-        /// `docs/tasks.md`. With a task, near-duplicates of held-out examples aren't trained on.
-        /// Unset: the target is used as it is written, and only the rewards measure it.
+        /// `docs/tasks.md`. Unset: the target is used as it is written, and only the rewards measure it.
         task: Option<TaskName> = None;
         /// Fields with context, such as a passage, which is placed before the question in the
         /// prompt. Unset: fields with the common names that `docs/dataset-formats.md` lists; `[]`:
         /// none.
+        #[public = Text]
         context_fields: Option<Vec<String>> = None;
         /// Template of the user message. `{question}` is replaced by the question and `{field}` by
         /// any field of the row; write `{{` and `}}` for literal braces.
+        #[public = Text]
         prompt_template: String = String::from("{question}");
         /// Template of the reference answer, written like prompt_template. For example, `{answer}
         /// {unit}` joins two fields.
+        #[public = Text]
         answer_template: String = String::from("{answer}");
         /// Field with a per-row constraint for constrained decoding: a list of choices, a regular
         /// expression or a JSON schema. It replaces sampling.choices, sampling.regex and
         /// sampling.schema.
         #[change = Fork(Samples, Evaluations, PassRates)]
+        #[public = Text]
         constraint_field: Option<String> = None;
         /// Field with the tests of a programming problem. If the question doesn't name the function
         /// that they call, its signature is added to the question.
+        #[public = Text]
         signature_from: Option<String> = None;
         /// System message. Unset: the chat template's default.
+        #[public = Text]
         system_prompt: Option<String> = None;
         /// Format prompts with the chat template. false: the prompt is the plain text.
         chat: bool = true;
         /// File with a chat template (Jinja, as in `transformers`) to use instead of the model's own, relative to
         /// the config file.
+        #[public = Location]
         chat_template: Option<String> = None;
         /// Additional variables for the chat template, as in `transformers`: `{ enable_thinking = false }` turns
         /// off Qwen3's thinking.
+        #[public = Text]
         chat_template_kwargs: Arguments = Arguments::default();
         /// Everything before `</think>` is reasoning, even if the model leaves out `<think>`, and a completion
         /// without `</think>` has no answer. Set it for a reasoning model whose chat template doesn't open the tag.
@@ -347,6 +373,7 @@ section! {
         /// Tools for function calling, for rows that have no tools of their own: a JSON file with a
         /// list in OpenAI's `tools` format, or an MCP server's response to `tools/list`. They are
         /// included in every prompt, so that the model can make tool calls.
+        #[public = Location]
         tools: Option<String> = None;
         /// Describe tools by their function signatures instead of their JSON schemas, which takes
         /// far fewer tokens. This suits a model that is fine-tuned on a fixed list of tools. It has
@@ -354,6 +381,7 @@ section! {
         tool_signatures: bool = false;
         /// Conditions that a row must meet, such as `level <= 2`, `subject == "Algebra"` or `source in ["amc",
         /// "aime"]`; also `!=`, `<`, `>=`, `>`. Other rows are skipped and counted.
+        #[public = Text]
         filter: Vec<String> = Vec::new();
         /// Which reference answers are accepted. `any`: all; `parseable`: parseable mathematical
         /// expressions and multiple-choice letters; `number`: plain numbers. Other examples are
@@ -363,8 +391,13 @@ section! {
         /// and count them.
         bad_rows: BadRows = BadRows::Fail;
         /// Repairs for files that are valid, but damaged. Without them, valid text is read as it is, and a
-        /// warning names the repair that may be needed. `docs/dataset-formats.md` describes each.
+        /// message names the repair that may be needed. `docs/dataset-formats.md` describes each.
+        #[check = repairs]
         repairs: Vec<Repair> = Vec::new();
+        /// Encoding of text files that are neither UTF-8 nor UTF-16, such as `windows-1250` or `shift_jis`.
+        /// Unset: it is detected, and a file is refused if it has too few letters to tell.
+        #[public = Text]
+        encoding: Option<String> = None;
         /// Maximum number of training examples from each source, sampled with `run.seed` (the first
         /// ones if `shuffle` is false). 0: all.
         #[unit = "examples"]
@@ -378,12 +411,12 @@ section! {
         held_out_seed: Option<u64> = None;
         /// A separate evaluation dataset to take the held-out examples from. Its questions are
         /// removed from the training data. `filter` and `limit` don't apply to it.
+        #[public = Location]
         held_out_source: Option<String> = None;
         /// Shuffle the examples in every epoch. false: keep the order of the file.
         shuffle: bool = true;
-        /// Drop rows that repeat an earlier prompt or a prompt of held_out_source. false: keep them,
-        /// as is needed when rows differ only in the fields that a reward program reads. The same
-        /// prompt can then be both trained on and held out.
+        /// Drop rows that repeat an earlier one in their prompt and in all that rewards read, and train on
+        /// nothing that is evaluated. false: keep all rows, so a prompt can be both trained on and held out.
         deduplicate: bool = true;
         /// The rows are already tokenized. `input_ids` is the prompt, and no template is applied.
         /// If a row also has `labels`, as in `transformers`, its tokens whose label isn't -100 are
@@ -454,6 +487,7 @@ section! {
         max_tokens: Option<u32> = None;
         /// Stop strings. A completion ends when its text contains one of them.
         #[check = stop_strings]
+        #[public = Text]
         stop: Vec<String> = Vec::new();
         /// Tokens that end a completion, in addition to the model's own.
         #[unit = "token ids"]
@@ -462,17 +496,21 @@ section! {
         /// The special token with which SFT and distillation teach the model to end a reply, such as
         /// `<|endoftext|>`. It also ends a completion. Unset: the chat template's, unless the model was never
         /// trained on that; then one that it knows (docs/sft.md).
+        #[public = Text]
         end_token: Option<String> = None;
         /// Constrained decoding: every completion is one of these strings, such as `["yes", "no"]`.
         /// A reasoning model's thinking is not constrained.
         #[change = Fork(Samples, Evaluations, PassRates)]
+        #[public = Text]
         choices: Vec<String> = Vec::new();
         /// Constrained decoding: the whole completion matches this regular expression.
         #[change = Fork(Samples, Evaluations, PassRates)]
+        #[public = Text]
         regex: Option<String> = None;
         /// Constrained decoding (structured output): every completion is JSON that conforms to this
         /// JSON schema, given as a file or inline.
         #[change = Fork(Samples, Evaluations, PassRates)]
+        #[public = JsonOrLocation]
         schema: Option<String> = None;
         /// Constrained decoding of tool calls: each call conforms to its function's schema. Text
         /// outside the calls is not constrained.
@@ -490,6 +528,7 @@ section! {
         /// The program and its arguments. It runs in the current folder, and gets each row of
         /// `[data]` as a task. A file that isn't in the current folder is looked for next to the
         /// config.
+        #[public = Command]
         command: Vec<String> = Vec::new();
         /// Number of environment processes. Each runs one episode at a time.
         #[unit = "processes"]
@@ -516,6 +555,7 @@ section! {
         /// Model names that mean the policy in the program's requests, besides `tina`. Requests for
         /// other models are refused.
         #[change = Resume]
+        #[public = Text]
         model_names: Vec<String> = Vec::new();
         /// Names of your environment variables that the program gets, such as an API key. It gets no
         /// others, except for search paths, the locale and the like (docs/protocols.md).
@@ -670,6 +710,7 @@ section! {
         advantage: Option<Advantage> = None;
         /// A Python file whose function `compute_advantages(groups, step)` returns the advantages of an RL
         /// step, per completion or per token (docs/algorithms.md). It replaces `advantage`.
+        #[public = Location]
         advantage_path: Option<String> = None;
         /// Weight of self-imitation: each RL step also does SFT on up to prompts_per_step of the run's
         /// earlier successes, preferring rare ones, so that the policy doesn't lose them
@@ -806,13 +847,17 @@ section! {
         /// The dataset of the SFT steps, written like data.source. It is prompted like `[data]`,
         /// whose filter and limit don't apply to it, and it loses the prompts that are held out.
         /// Unset: SFT and RL share `[data]`.
+        #[public = Location]
         source: Option<String> = None;
         /// Field of sft.source with the question. Unset: as in `[data]`.
+        #[public = Text]
         question_field: Option<String> = None;
         /// Field of sft.source with the target. Unset: as in `[data]`.
+        #[public = Text]
         answer_field: Option<String> = None;
         /// Field of sft.source with the reasoning trace. Unset: as in `[data]`, unless
         /// sft.answer_field is set.
+        #[public = Text]
         reasoning_field: Option<String> = None;
         /// Evaluate between SFT and RL, so that the gain of each can be told apart. Like the
         /// last evaluation, this one is skipped if eval.after is false.
@@ -821,6 +866,7 @@ section! {
         /// Field with worked solutions (chain of thought) to use as targets instead of the bare
         /// answers. Calculator annotations such as `<<48/2=24>>` are removed, and a last line `####
         /// 72` becomes `The answer is 72.`
+        #[public = Text]
         solution_field: Option<String> = None;
         /// Train on every assistant message of a conversation. false: only on the last one.
         all_turns: bool = true;
@@ -861,10 +907,12 @@ section! {
         /// The teacher for distillation: a larger model with the same vocabulary, written like
         /// model.source. Unset: the run's base model, which needs no extra memory.
         #[check = teacher_source]
+        #[public = Location]
         source: Option<String> = None;
         /// Folder of a LoRA adapter to apply to the teacher, in Tina's or PEFT's format, relative
         /// to the config file.
         /// `runs/NAME@best` and `runs/NAME@15` name an adapter of a run.
+        #[public = Location]
         adapter: Option<String> = None;
         /// URL of an inference server that computes the teacher's log-probs, such as
         /// `http://127.0.0.1:8000/v1`, instead of source and adapter. It must offer the OpenAI API
@@ -874,6 +922,7 @@ section! {
         #[check = server_url]
         url: Option<String> = None;
         /// The teacher's model name on the server at teacher.url. Unset: the server's only model.
+        #[public = ModelName]
         model: Option<String> = None;
         /// Environment variable that holds the server's API key. Unset: no key is sent.
         #[change = Operational]
@@ -882,6 +931,7 @@ section! {
         /// data.system_prompt. The policy learns to follow its instructions, hints or examples
         /// without seeing them. `{answer}` becomes the reference answer, and any other placeholder the
         /// row's field of that name. A prompt that has its own system message keeps it, after this one.
+        #[public = Text]
         system_prompt: Option<String> = None;
         /// Minimise a divergence between the next-token distributions, over the teacher's `top_k`
         /// likeliest tokens and the remaining probability. Unset: only the sampled token is compared,
@@ -908,6 +958,7 @@ section! {
         /// Device that the learner trains on: `cpu`, `cuda:N`, or with PyTorch `torch:cpu`, `torch:cuda:N` or `torch:mps`.
         #[change = Operational]
         #[reload = Nobody]
+        #[public = Text]
         device: DeviceName = DeviceName::Cpu;
         /// The optimiser of SFT and RL steps. `muon` orthogonalizes the update of each LoRA factor. It
         /// can diverge at a low rank with the default learning rate.
@@ -1018,6 +1069,7 @@ section! {
         /// learner.device.
         #[change = Operational]
         #[reload = Nobody]
+        #[public = Text]
         rank_devices: Option<Vec<DeviceName>> = None;
         /// Address and port where a learner started on this machine listens for other ranks. Port 0: any free
         /// port. Addresses other than loopback require a token and TLS.
@@ -1038,6 +1090,7 @@ section! {
     /// A rollout worker that the coordinator starts on this machine.
     WorkerSection {
         /// Device that the rollout worker samples on: `cpu`, `cuda:N`, or with PyTorch `torch:cpu`, `torch:cuda:N` or `torch:mps`.
+        #[public = Text]
         device: DeviceName = DeviceName::Cpu;
         /// Number of sequences that this worker decodes concurrently. Unset: rollout.slots.
         #[unit = "sequences"]
@@ -1154,10 +1207,12 @@ section! {
         /// compares with the reference answer, else the only program or judge, else the only `regex`, else the only
         /// reward. If several could be meant, evaluations measure the weighted sum and no accuracy.
         #[change = Fork(Scores, Evaluations, PassRates)]
+        #[public = Text]
         reward: Option<String> = None;
         /// Further suites that every evaluation samples in full and reports separately: files, or the
         /// benchmarks aime24, aime25, amc23, math500, minerva, gpqa and gsm8k. They don't affect `best`.
         #[change = Resume]
+        #[public = Location]
         suites: Vec<String> = Vec::new();
         /// Folder with suites as NAME.jsonl or NAME.parquet. A benchmark that isn't there is downloaded
         /// from the Hugging Face Hub.

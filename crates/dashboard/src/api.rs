@@ -344,8 +344,7 @@ impl Runs {
         let notes = run.notes(end.as_ref(), done, &steps, &evals);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
         let forks = reader.forks()?.into_iter().map(public::fork).collect_vec();
-        let changes = tina_run::changes::read(reader, &run.folder)?;
-        let changes = changes.into_iter().map(public::run_change).collect_vec();
+        let changes = public::changes(reader, &run.folder)?;
         let mut about = json!({"config": run.keys(), "logs": run.logs(), "forks": forks});
         if after == 0 {
             about["turn"] = notes::transition(&steps, config).into();

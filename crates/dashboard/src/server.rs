@@ -11,8 +11,8 @@ use axum::{
 };
 use tina_base::threads;
 use tina_net::{
-    auth::AuthPolicy,
-    http::{HttpError, guard, typed_response},
+    auth::{AuthPolicy, Permission},
+    http::{HttpError, Routes, guard, typed_response},
     listener::{ListenError, ListenOptions, Listener},
 };
 
@@ -46,28 +46,25 @@ pub async fn serve_with_routes(
 
 /// Returns the dashboard's routes, with `admission` controlling access.
 pub fn router(runs: Runs, admission: AuthPolicy) -> Router {
-    let open = Router::new()
-        .route(
-            "/",
-            get(async || typed_response(200, "text/html; charset=utf-8", document(None))),
-        )
-        .route("/healthz", get(async || typed_response(200, TEXT, "ok\n")))
-        .fallback(async |uri: Uri| HttpError::new(404, format!("not found: {}", uri.path())));
-    let closed = Router::new()
-        .route("/metrics", get(metrics))
-        .route("/data/runs", data("runs"))
-        .route("/data/run/{run}/{after}", data("run"))
-        .route("/data/problems/{run}", data("problems"))
-        .route("/data/prompts/{run}/{page}/{query}", data("prompts"))
-        .route("/data/batch/{run}/{purpose}/{step}", data("batch"))
-        .route(
-            "/data/tokens/{run}/{purpose}/{step}/{group}",
-            data("tokens"),
-        )
-        .route("/data/timeline/{run}/{step}", data("timeline"))
-        .route("/data/log/{run}/{file}", data("log"))
-        .with_state(Arc::new(runs));
-    guard(admission, open, closed)
+    use Permission::{Metrics, Public, Read};
+
+    let page = get(async || typed_response(200, "text/html; charset=utf-8", document(None)));
+    let health = get(async || typed_response(200, TEXT, "ok\n"));
+    #[rustfmt::skip]
+    let routes = Routes::default()
+        .route("/", Public, page)
+        .route("/healthz", Public, health)
+        .route("/metrics", Metrics, get(metrics))
+        .route("/data/runs", Read, data("runs"))
+        .route("/data/run/{run}/{after}", Read, data("run"))
+        .route("/data/problems/{run}", Read, data("problems"))
+        .route("/data/prompts/{run}/{page}/{query}", Read, data("prompts"))
+        .route("/data/batch/{run}/{purpose}/{step}", Read, data("batch"))
+        .route("/data/tokens/{run}/{purpose}/{step}/{group}", Read, data("tokens"))
+        .route("/data/timeline/{run}/{step}", Read, data("timeline"))
+        .route("/data/log/{run}/{file}", Read, data("log"));
+    guard(admission, routes.with_state(Arc::new(runs)))
+        .fallback(async |uri: Uri| HttpError::new(404, format!("not found: {}", uri.path())))
 }
 
 async fn metrics(State(runs): State<Arc<Runs>>) -> Result<Response, HttpError> {

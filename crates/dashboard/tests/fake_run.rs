@@ -13,7 +13,6 @@ use tina_proto::v1;
 use tina_results::{Completion, RewardValue};
 use tina_run::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, TOKENIZER_FILE},
-    fork::ForkPoint,
     journal::{Counters, Journal, JournalWrite, PromptRow, fingerprint},
 };
 
@@ -63,12 +62,8 @@ fn tokenizer() -> String {
 
 /// Makes a run that has ended a fork. All fake runs have the same id.
 pub(crate) fn mark_as_fork(run_dir: &Path, parent: &str, step: u64, change: &str) {
-    let forks = json!([ForkPoint {
-        parent: parent.to_owned(),
-        parent_id: "run-1".to_owned(),
-        step,
-        changes: vec![change.to_owned()],
-    }]);
+    let forks =
+        json!([{"parent": parent, "parent_id": "run-1", "step": step, "changes": [change]}]);
     // The row needs no valid checksum, because only resuming verifies those.
     let insert = "INSERT INTO meta VALUES ('forks', ?1, 0)";
     let journal = rusqlite::Connection::open(run_dir.join(JOURNAL_FILE)).unwrap();

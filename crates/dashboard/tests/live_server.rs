@@ -13,7 +13,11 @@ use axum::{
 };
 use serde_json::{Value, json};
 use tina_dashboard::{Runs, serve_with_routes};
-use tina_net::{http::typed_response, listener::ListenOptions};
+use tina_net::{
+    auth::{AuthPolicy, Permission},
+    http::{Routes, guard, typed_response},
+    listener::ListenOptions,
+};
 use tina_proto::v1;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -49,7 +53,7 @@ impl LiveServer {
             ..ListenOptions::default()
         };
         let runs = self.runs.clone();
-        let serving = async move { serve_with_routes(runs, &options, None, |_| model_api()).await };
+        let serving = async move { serve_with_routes(runs, &options, None, model_api).await };
         self.url = runtime.spawn(serving).await.unwrap().unwrap().0;
         self.runtime = Some(runtime);
     }
@@ -93,12 +97,17 @@ pub(crate) fn sampling_status(run_dir: &Path) -> watch::Sender<Arc<v1::RunStatus
     }))
 }
 
-fn model_api() -> Router {
+fn model_api(admission: AuthPolicy) -> Router {
     let models =
         json!({"data": [{"id": "best"}, {"id": "base"}, {"id": "step-1"}, {"id": "step-20"}]});
-    Router::new()
-        .route("/v1/models", get(async move || models.to_string()))
-        .route("/v1/chat/completions", post(chat))
+    let routes = Routes::default()
+        .route(
+            "/v1/models",
+            Permission::Read,
+            get(async move || models.to_string()),
+        )
+        .route("/v1/chat/completions", Permission::Read, post(chat));
+    guard(admission, routes)
 }
 
 /// Echoes the prompt. A few prompts stand for the ways in which an answer can go wrong.

@@ -51,6 +51,7 @@ pub use dataset::{
         Dataset,
         finder::PromptFinder,
         preparation::Preparation,
+        separation::Separation,
         stored::{ExampleSnapshot, ExamplesFile, StoredExamples},
     },
     sft::{HELD_OUT_LOSS_EXAMPLES, ReplyWriter, SftSchedule, reference_message, sft_schedule},
@@ -77,6 +78,7 @@ pub use options::{ChoiceLayouts, LegacyEncoding, ReaderOptions};
 pub use prompts::{
     prompt::Prompt,
     prompt_frame::PromptFrame,
+    prompt_set::{PromptHash, PromptSet},
     question_template::{QuestionTemplate, QuestionTemplateError},
     render::{PromptRenderer, TEMPLATE_TIME, read_chat_template},
     stored_prompts::{prompts_from_json, prompts_to_json},
@@ -90,7 +92,6 @@ pub use sources::{
     report::{DataReport, SourceReport, first_names},
     sample::{FirstRows, first_rows, first_rows_up_to},
     source::Source,
-    spec::read_for_evaluation,
     stream::{SourceExamples, read_examples, stream_examples},
 };
 pub use tina_reply::literal;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use encoding_rs::Encoding;
 use serde_json::Value;
 use tina_config::Repair;
 use tina_reply::{ParsedReply, calls::ToolCalls};
@@ -68,6 +69,10 @@ pub struct ReaderOptions {
     pub column_types: bool,
     /// With `data.bad_rows = "skip"`, pure distillation in groups still trains on rows without an answer.
     pub bare_prompts_in_groups: bool,
+    /// Rows with the same prompt are no duplicates if they differ in what a reward reads.
+    pub scored_variants: bool,
+    /// JSON whose escapes look like LaTeX is refused until `data.repairs` says how to read them.
+    pub refuses_doubtful_escapes: bool,
     /// Given these options, returns those to try if they don't find a column that the config names.
     pub column_fallbacks: fn(&Self) -> &'static [&'static Self],
 }
@@ -75,8 +80,11 @@ pub struct ReaderOptions {
 /// How text is decoded that is neither UTF-8 nor UTF-16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LegacyEncoding {
+    /// The text is refused if it has too few letters to tell, and a word could be read in two ways.
     Detected,
-    Windows1252,
+    /// Such a text is read as Windows-1252.
+    Guessed,
+    Named(&'static Encoding),
     /// The text passes through, so that the parser can report the line that isn't UTF-8.
     Refused,
 }
@@ -90,9 +98,13 @@ pub enum ChoiceLayouts {
     None,
 }
 
+impl LegacyEncoding {
+    pub const WINDOWS_1252: Self = Self::Named(&encoding_rs::WINDOWS_1252_INIT);
+}
+
 impl ReaderOptions {
     pub const DEFAULT: Self = Self {
-        name: "typed",
+        name: "unambiguous",
         csv_layouts: true,
         headerless_tables: true,
         choices: ChoiceLayouts::All,
@@ -121,6 +133,8 @@ impl ReaderOptions {
         table_preambles: true,
         column_types: true,
         bare_prompts_in_groups: true,
+        scored_variants: true,
+        refuses_doubtful_escapes: true,
         column_fallbacks: with_fewer_guesses,
     };
 

@@ -1,36 +1,76 @@
 //! The repairs of `data.repairs`. Each changes text that is valid as it stands, so none applies unasked.
 
-use tina_config::Repair;
+use encoding_rs::Encoding;
+use tina_config::{DataSection, Repair};
 
-/// A set of repairs.
+use crate::DataError;
+
+/// What a config says about files that can't simply be read as they are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Repairs([bool; Repair::ALL.len()]);
+pub struct Repairs {
+    wanted: [bool; Repair::ALL.len()],
+    /// The value of `data.encoding`.
+    pub(crate) encoding: Option<&'static Encoding>,
+}
 
 impl Repairs {
-    pub const NONE: Self = Self([false; Repair::ALL.len()]);
-    pub const ALL: Self = Self([true; Repair::ALL.len()]);
+    pub const NONE: Self = Self {
+        wanted: [false; Repair::ALL.len()],
+        encoding: None,
+    };
+    pub const ALL: Self = Self {
+        wanted: [true; Repair::ALL.len()],
+        encoding: None,
+    };
 
     pub fn from_list(list: &[Repair]) -> Self {
-        Self(Repair::ALL.map(|repair| list.contains(&repair)))
+        Self {
+            wanted: Repair::ALL.map(|repair| list.contains(&repair)),
+            encoding: None,
+        }
+    }
+
+    /// Adds `data.encoding`, and fails if it names none.
+    pub fn with_encoding_of(mut self, data: &DataSection) -> Result<Self, DataError> {
+        let Some(label) = &data.encoding else {
+            return Ok(self);
+        };
+        let found = Encoding::for_label_no_replacement(label.as_bytes());
+        let unknown = || {
+            DataError::Other(format!(
+                "data.encoding: {label:?} is unknown; write a name such as \"windows-1252\", \
+                 \"iso-8859-2\", \"shift_jis\" or \"gbk\""
+            ))
+        };
+        self.encoding = Some(found.ok_or_else(unknown)?);
+        Ok(self)
     }
 
     pub(crate) fn has(self, repair: Repair) -> bool {
-        self.0[repair as usize]
+        self.wanted[repair as usize]
     }
 
     pub(crate) fn with(mut self, repair: Repair) -> Self {
-        self.0[repair as usize] = true;
+        self.wanted[repair as usize] = true;
         self
     }
+}
+
+const LOOKS_LIKE_LATEX: &str =
+    r"has an escape that looks like LaTeX, as \frac is a form feed and then rac";
+
+/// Returns the error for JSON whose escapes may be LaTeX commands. `place` says where they are.
+pub(crate) fn doubtful_escapes(place: &str) -> DataError {
+    DataError::Other(format!(
+        "{place} {LOOKS_LIKE_LATEX}. Add \"backslashes\" to data.repairs if it is LaTeX, or \
+         \"json_escapes\" to read it as JSON does; `tina init` takes either with --repair"
+    ))
 }
 
 /// Returns the warning for text that looks damaged, and was read as it is. `place` says where it is.
 pub(crate) fn warning(repair: Repair, place: &str) -> String {
     let (finding, effect) = match repair {
-        Repair::Backslashes => (
-            r"has an escape that looks like LaTeX, as \frac is a form feed and then rac",
-            "keep such backslashes",
-        ),
+        Repair::Backslashes | Repair::JsonEscapes => (LOOKS_LIKE_LATEX, "keep such backslashes"),
         Repair::Quotes => (
             "has a cell in single quotes, or a quoted cell whose lines look like rows",
             "remove single quotes, and end such cells with their line",

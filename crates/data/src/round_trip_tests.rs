@@ -223,6 +223,7 @@ fn what_a_standard_writer_wrote_is_read_back_unchanged() {
             task: *[None, Some(TaskName::Answer), Some(TaskName::Text)]
                 .choose(rng)
                 .unwrap(),
+            repairs: ReaderOptions::DEFAULT.repairs(&[Repair::JsonEscapes]),
             ..RowFormat::default()
         };
         let check = |name: &str, content: Vec<u8>, table: &Table| {
@@ -379,9 +380,12 @@ fn a_repair_applies_only_with_its_key_which_a_warning_names() {
         others.retain(|repair| *repair != case.repair);
         let (first, warnings) = read_with(&ReaderOptions::DEFAULT, &others);
         assert_eq!(first, case.as_it_is);
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        // With `json_escapes`, the user has already said what the backslashes mean.
+        let expected = usize::from(case.repair != Repair::Backslashes);
+        assert_eq!(warnings.len(), expected, "{warnings:?}");
+        let remedy = format!("add {:?}", case.repair.as_str());
         assert!(
-            warnings[0].contains(&format!("add {:?}", case.repair.as_str())),
+            warnings.iter().all(|warning| warning.contains(&remedy)),
             "{warnings:?}"
         );
 
@@ -404,6 +408,7 @@ fn a_repair_applies_only_with_its_key_which_a_warning_names() {
     assert!(
         Repair::ALL
             .iter()
+            .filter(|repair| **repair != Repair::JsonEscapes)
             .all(|repair| DAMAGED.iter().any(|case| case.repair == *repair))
     );
 }

@@ -247,15 +247,26 @@ fn the_error_for_an_empty_training_set_names_the_key_that_emptied_it() {
 }
 
 #[test]
-fn a_question_that_stands_there_twice_counts_once() {
+fn a_repeated_row_counts_once_unless_a_reward_tells_it_apart() {
     let folder = tempfile::tempdir().expect("a folder");
-    let table = "question,answer\n1?,1\n2?,2\n3?,3\n1?,1\n1?,another\n";
+    let table = "question,answer,tests\n1?,1,a\n2?,2,a\n1?,1,a\n1?,1,b\n1?,7,a\n1?,7,a\n";
     std::fs::write(folder.path().join("p.csv"), table).expect("written");
-    let config = several(folder.path(), "source = \"p.csv\"\nheld_out = 1", &[]);
-    let data = build_config(&config).expect("data");
-    assert_eq!(data.train_len(), 2);
-    assert!(data.summary().ends_with("2 duplicates left out"));
-    assert_eq!(data.report().sources[0].conflicting, 1);
+    let program = "reward=[{kind='external', command=['true']}]";
+    for (sets, kept) in [(&[][..], 3), (&[program], 4)] {
+        let config = several(folder.path(), "source = \"p.csv\"\nheld_out = 0", sets);
+        let data = build_config(&config).expect("data");
+        assert_eq!(data.train_len(), kept);
+        assert_eq!(data.report().sources[0].repeated, 6 - kept);
+    }
+
+    // Whichever row is held out, its prompt isn't trained on.
+    for seed in 0..8 {
+        let sets = [program, &format!("data.held_out_seed={seed}")];
+        let config = several(folder.path(), "source = \"p.csv\"\nheld_out = 1", &sets);
+        let data = build_config(&config).expect("data");
+        let held_out = data.held_out(1).remove(0);
+        assert!(data.train().all(|prompt| prompt.text != held_out.text));
+    }
 }
 
 #[test]

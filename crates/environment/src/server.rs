@@ -10,7 +10,6 @@ use std::{
 };
 
 use axum::{
-    Router,
     body::Bytes,
     extract::{Path, State},
     http::{HeaderMap, Method, Uri},
@@ -21,7 +20,8 @@ use axum::{
 use serde_json::{Value, json};
 use tina_base::threads;
 use tina_net::{
-    http::{guard, now, read_bodies, typed_response, write_errors},
+    auth::Permission,
+    http::{Routes, guard, now, read_bodies, typed_response, write_errors},
     listener::{ListenError, ListenOptions, Listener},
 };
 use tina_serve::{ApiError, ChatApi, write_as_anthropic};
@@ -74,10 +74,9 @@ impl Server {
     pub(super) async fn start(key: String) -> Result<Self, ListenError> {
         let listener = Listener::bind(&ListenOptions::default(), Some(&key)).await?;
         let episodes = Episodes::default();
-        let routes = router(Arc::clone(&episodes));
+        let routes = routes(Arc::clone(&episodes));
         let (url, serving) = tina_net::http::serve(listener, |admission| {
-            let open = Router::new().fallback(missing);
-            let routes = write_errors(guard(admission, open, routes), |error| {
+            let routes = write_errors(guard(admission, routes).fallback(missing), |error| {
                 ApiError::from(error).into_response()
             });
             routes.layer(middleware::from_fn(write_as_anthropic))
@@ -131,24 +130,22 @@ impl Drop for Session {
     }
 }
 
-fn router(episodes: Episodes) -> Router {
-    let posted = Router::new()
-        .route(
-            "/v1/sessions/{name}/chat/completions",
-            chat(ChatApi::Completions),
-        )
-        .route("/v1/sessions/{name}/responses", chat(ChatApi::Responses))
+fn routes(episodes: Episodes) -> Routes {
+    use Permission::Read;
+
+    let posted = Routes::default()
+        .route("/chat/completions", Read, chat(ChatApi::Completions))
+        .route("/responses", Read, chat(ChatApi::Responses))
         // Anthropic's clients add `/v1` to the URL that they are given.
-        .route("/v1/sessions/{name}/v1/messages", chat(ChatApi::Messages))
-        .route(
-            "/v1/sessions/{name}/v1/messages/count_tokens",
-            post(count_tokens),
-        );
-    let read = Router::new()
-        .route("/v1/sessions/{name}/models", get(models))
-        .route("/v1/sessions/{name}/models/{model}", get(model));
+        .route("/v1/messages", Read, chat(ChatApi::Messages))
+        .route("/v1/messages/count_tokens", Read, post(count_tokens));
+    let read = Routes::default().route("/models", Read, get(models)).route(
+        "/models/{model}",
+        Read,
+        get(model),
+    );
     let posted = read_bodies(posted.with_state(episodes), MAX_BODY);
-    posted.merge(read)
+    posted.merge(read).with_prefix("/v1/sessions/{name}")
 }
 
 async fn missing(method: Method, uri: Uri) -> Refusal {

@@ -56,13 +56,8 @@ pub(super) fn inherited(
 
 /// Keeps the user's other processes from reading this one's variables in `/proc`.
 pub(super) fn hide_own() {
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::process::{DumpableBehavior, set_dumpable_behavior};
-
-        if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-            tracing::warn!(%error, "the environment can read Tina's variables in /proc");
-        }
+    if let Err(error) = tina_base::variables::hide() {
+        tracing::warn!(%error, "the environment can read Tina's variables in /proc");
     }
 }
 

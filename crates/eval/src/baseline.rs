@@ -158,7 +158,7 @@ impl Baseline {
             server: server.with_timeout(TIMEOUT),
             max_tokens: options.max_tokens,
             scoring: ReplyScoring {
-                name: model.unwrap_or(&options.url).to_owned(),
+                name: tina_base::without_passwords(model.unwrap_or(&options.url)),
                 price: options.price,
                 verifier,
                 reward: reward.cloned(),

@@ -73,6 +73,8 @@ pub(crate) struct ModelCard<'a> {
     pub(crate) form: ExportKind,
     pub(crate) auto_class: &'a str,
     pub(crate) merged: Option<MergedWeights>,
+    /// Whether the Modelfile leaves the chat template to the GGUF file.
+    pub(crate) needs_new_ollama: bool,
     /// The name of the exported file or folder.
     pub(crate) name: String,
     pub(crate) prompt: &'a ExportPrompt,
@@ -416,6 +418,7 @@ mod tests {
                       [teacher]\nadapter = \"/home/me/adapter\"\n";
         let config = RunConfig::parse(config, "test", Path::new("/"), &[], |_, _| ()).unwrap();
         let card = ModelCard {
+            needs_new_ollama: false,
             config: &config,
             journal: None,
             step: Some(3),

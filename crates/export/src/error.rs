@@ -10,6 +10,8 @@ use tina_data::DataError;
 use tina_model::ModelError;
 use tina_run::{journal::JournalError, open::RunError, provenance::ProvenanceError};
 
+use crate::MergedWeights;
+
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     #[error("--push {0}: the Hugging Face repository must be ORG/NAME")]
@@ -42,6 +44,14 @@ pub enum ExportError {
         to: PathBuf,
         files: Vec<&'static str>,
     },
+    #[error(
+        "{dtype} is too coarse for this adapter's small update, so nothing was exported: {}. Export with {} \
+         to keep the update, or accept the loss with `--dtype {dtype}`",
+        .0.measurement().unwrap_or_default(),
+        .0.remedy(),
+        dtype = .0.dtype
+    )]
+    LostUpdate(MergedWeights),
     #[error("the model has no chat template")]
     NoChatTemplate,
     #[error(

@@ -71,7 +71,7 @@ pub struct ExportOptions {
     /// The new location of the base model, if it was moved after training.
     pub model: Option<String>,
     pub format: ExportFormat,
-    /// The data type of the weight matrices. The default follows the base model.
+    /// The data type of the weight matrices. The default follows the base model, and must keep the update.
     pub dtype: Option<ExportDtype>,
     /// Whether a model that was trained on single questions gets a chat's earlier turns.
     pub keep_history: bool,
@@ -103,6 +103,12 @@ pub fn export(
         }
         (ExportFormat::Peft, _) => return Err(ExportError::NotAnAdapterFolder),
     };
+    if let Some(merged) = written.merged
+        && merged.is_lossy()
+        && options.dtype.is_none()
+    {
+        return Err(ExportError::LostUpdate(merged));
+    }
     if options.check_prompts
         && let Some(model) = &written.model
     {
@@ -160,6 +166,7 @@ fn write_card(
         form,
         auto_class: &written.auto_class,
         merged: written.merged,
+        needs_new_ollama: written.needs_new_ollama,
         name: target.name(),
         prompt: &written.prompt,
         quotes_example: options.quote_example,

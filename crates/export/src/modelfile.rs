@@ -22,42 +22,23 @@ const TRIPLE_QUOTES: &str = "\"\"\"";
 /// Ollama's default context length, in tokens.
 const CONTEXT: usize = 4096;
 
-/// Returns the Modelfile's text. `model` has training's chat template, and `file` is the name of the
-/// GGUF file in the same folder.
-pub(crate) fn text(
+pub(crate) struct Modelfile {
+    pub(crate) text: String,
+    /// Without a template of its own, it needs an Ollama that can use the GGUF file's.
+    pub(crate) has_template: bool,
+}
+
+/// `model` has training's chat template, and `file` is the name of the GGUF file in the same folder.
+pub(crate) fn new(
     model: &TextModel,
     config: &RunConfig,
     prompt: &RunPrompt,
     file: &str,
     note: &ProgressCallback<'_>,
-) -> String {
-    let turns = match &model.chat {
-        Some(chat) if config.data.chat => TurnDelimiters::from_template(chat, &first_token(model)),
-        _ => None,
-    };
-    let mut system = prompt.system.clone();
-    let mut parser = "";
-    let template = match tools::template(model, prompt) {
-        Some(template) => template,
-        None => {
-            // Ollama 0.30 and newer may prefer the GGUF file's template unless a parser is named.
-            // That is the better choice only where this template can't express the prompt.
-            if prompt.tools.is_empty() && (turns.is_some() || !config.data.chat) {
-                parser = "PARSER passthrough\n";
-            } else {
-                note("warning: a Modelfile can't express this model's chat template or its tool calls; use \
-                     llama.cpp, or Ollama 0.30 or newer with the Modelfile's TEMPLATE removed".to_owned());
-            }
-            match turns {
-                Some(turns) => {
-                    system = system.or_else(|| turns.default_system.clone());
-                    turns.template(prompt)
-                }
-                None => with_instruction(".Prompt", &prompt.instruction),
-            }
-        }
-    };
-    let (template, system) = with_system(template, system.as_deref());
+) -> Modelfile {
+    let template = template_lines(model, config, prompt);
+    let has_template = template.is_some();
+    let template = template.unwrap_or_default();
 
     let params = eval_sampling_params(config, &model.stop_token_ids);
     let ends = params.stop_token_ids.iter();
@@ -70,12 +51,35 @@ pub(crate) fn text(
     let context = (longest as usize)
         .max(CONTEXT)
         .min(model.config.max_positions);
-    format!(
-        "FROM ./{file}\nTEMPLATE \"\"\"{template}\"\"\"\n{parser}{system}{stops}PARAMETER temperature {}\n\
+    let text = format!(
+        "FROM ./{file}\n{template}{stops}PARAMETER temperature {}\n\
          PARAMETER top_p {}\nPARAMETER top_k {}\nPARAMETER min_p {}\nPARAMETER repeat_penalty 1\n\
          PARAMETER num_predict {}\nPARAMETER num_ctx {context}\n",
         params.temperature, params.top_p, params.top_k, params.min_p, params.max_tokens
-    )
+    );
+    Modelfile { text, has_template }
+}
+
+/// Returns the lines that give the prompts of training, or `None` if a Modelfile can't express them.
+fn template_lines(model: &TextModel, config: &RunConfig, prompt: &RunPrompt) -> Option<String> {
+    let mut system = prompt.system.clone();
+    // Ollama 0.30 and newer may prefer the GGUF file's template unless a parser is named.
+    let mut parser = "PARSER passthrough\n";
+    let template = if let Some(template) = tools::template(model, prompt) {
+        parser = "";
+        template
+    } else if !prompt.tools.is_empty() {
+        return None;
+    } else if config.data.chat {
+        let turns = TurnDelimiters::from_template(model.chat.as_ref()?, &first_token(model))?;
+        system = system.or_else(|| turns.default_system.clone());
+        turns.template(prompt)
+    } else {
+        with_instruction(".Prompt", &prompt.instruction)
+    };
+
+    let (template, system) = with_system(template, system.as_deref());
+    Some(format!("TEMPLATE \"\"\"{template}\"\"\"\n{parser}{system}"))
 }
 
 /// Returns the template and the `SYSTEM` line that together give the default system message. Triple

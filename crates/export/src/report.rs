@@ -52,15 +52,19 @@ impl MergedWeights {
         if !self.is_lossy() {
             return None;
         }
-        let remedy = match self.suggested_dtype {
-            Some(dtype) => format!("`--dtype {dtype}`"),
-            None => "`--format peft`".to_owned(),
-        };
+        let remedy = self.remedy();
         Some(format!(
             "{} is too coarse for this adapter's small update, so the export may not answer like the \
              trained model. Export with {remedy} to keep the update.",
             self.dtype
         ))
+    }
+
+    pub(crate) fn remedy(self) -> String {
+        match self.suggested_dtype {
+            Some(dtype) => format!("`--dtype {dtype}`"),
+            None => "`--format peft`".to_owned(),
+        }
     }
 }
 

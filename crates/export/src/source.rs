@@ -1,14 +1,15 @@
 //! Opens the run or the adapter that is exported, and writes its weights and its chat template.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
+use serde_json::Value;
 use tina_config::RunConfig;
 use tina_data::{ProgressCallback, PromptFrame, PromptRenderer};
 use tina_model::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, CHAT_TEMPLATE, Export, ModelSource,
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, CHAT_TEMPLATE, Export, LoraConfig, ModelSource,
     SamplingDefaults, TextModel,
 };
 use tina_run::{
@@ -234,9 +235,15 @@ impl<'a> ExportSource<'a> {
         folder: &Path,
         target: &ExportTarget,
     ) -> Result<Written, ExportError> {
-        for name in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
-            fs::copy(folder.join(name), target.staging_path(name))?;
-        }
+        fs::copy(
+            folder.join(ADAPTER_WEIGHTS),
+            target.staging_path(ADAPTER_WEIGHTS),
+        )?;
+        let config = fs::read_to_string(folder.join(ADAPTER_CONFIG))?;
+        fs::write(
+            target.staging_path(ADAPTER_CONFIG),
+            with_plain_scale(config)?,
+        )?;
         if let Some(provenance) = Provenance::find(folder)? {
             let json = provenance.into_json(&fs::read(folder.join(ADAPTER_WEIGHTS))?)?;
             fs::write(target.staging_path(PROVENANCE_FILE), json)?;
@@ -266,6 +273,7 @@ impl<'a> ExportSource<'a> {
             model,
             auto_class: AdapterFolder::open(folder)?.auto_class().to_owned(),
             merged: None,
+            needs_new_ollama: false,
             is_on_other_model: false,
             overlap,
         })
@@ -284,12 +292,14 @@ impl<'a> ExportSource<'a> {
         let overlap = self.overlap(Some(text))?;
         let sampling = evaluation_sampling(&self.config, &text.stop_token_ids);
         let name = target.name();
+        let mut needs_new_ollama = false;
         if target.is_gguf() {
-            let modelfile = modelfile::text(text, &self.config, &prompt.carried, &name, self.note);
+            let modelfile = modelfile::new(text, &self.config, &prompt.carried, &name, self.note);
             fs::write(
                 target.staging_path(&target.companion_name("Modelfile")),
-                modelfile,
+                modelfile.text,
             )?;
+            needs_new_ollama = !modelfile.has_template;
         }
         prompt.install(text)?;
         if self.has_evaluations() {
@@ -310,10 +320,25 @@ impl<'a> ExportSource<'a> {
             merged: Some(MergedWeights::measure(&export, written.weights.as_ref())?),
             auto_class: written.text.config.auto_class().to_owned(),
             model: Some(written.text),
+            needs_new_ollama,
             is_on_other_model: base.is_different,
             overlap,
         })
     }
+}
+
+/// Replaces rsLoRA in an `adapter_config.json` by the `lora_alpha` that gives the same scale, because
+/// llama.cpp and other programs ignore `use_rslora`.
+fn with_plain_scale(json: String) -> Result<String, ExportError> {
+    let lora = LoraConfig::from_peft_json(&json)?;
+    if !lora.rslora {
+        return Ok(json);
+    }
+
+    let mut config: Value = serde_json::from_str(&json).map_err(io::Error::from)?;
+    config["use_rslora"] = false.into();
+    config["lora_alpha"] = LoraConfig::alpha_json(lora.scale() * lora.rank as f32);
+    Ok(format!("{config:#}\n"))
 }
 
 /// What an export has written to its staging folder.
@@ -325,6 +350,8 @@ pub(crate) struct Written {
     /// The class of transformers that loads the model, or an adapter's base model.
     pub(crate) auto_class: String,
     pub(crate) merged: Option<MergedWeights>,
+    /// Whether the Modelfile leaves the chat template to the GGUF file.
+    pub(crate) needs_new_ollama: bool,
     /// Whether `--model` named another base model than the one that was trained on.
     pub(crate) is_on_other_model: bool,
     /// The caveat about held-out examples that an earlier stage was trained on.

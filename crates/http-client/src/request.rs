@@ -2,6 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use tina_base::without_passwords;
 use ureq::{
     Agent, Body, Error,
     http::{HeaderMap, Response},
@@ -14,7 +15,7 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestError {
-    #[error("{url} returned status {status}{detail}")]
+    #[error("{} returned status {status}{detail}", without_passwords(.url))]
     Status {
         url: String,
         status: u16,
@@ -24,16 +25,16 @@ pub(crate) enum RequestError {
     },
     /// The requested file doesn't exist in the commit. `is_definite` is false if the response came
     /// from a Hub mirror and had no commit hash, because such a mirror may get the file later.
-    #[error("{url}: no such file")]
+    #[error("{}: no such file", without_passwords(.url))]
     NoFile { url: String, is_definite: bool },
-    #[error("{url}: {source}")]
+    #[error("{}: {source}", without_passwords(.url))]
     Request { url: String, source: Error },
-    #[error("{url}: {source}")]
+    #[error("{}: {source}", without_passwords(.url))]
     Network { url: String, source: Error },
-    #[error("{url}: {message}")]
+    #[error("{}: {message}", without_passwords(.url))]
     BadResponse { url: String, message: String },
     /// A local file can't be read or written.
-    #[error("can't save the download of {url}: {source}")]
+    #[error("can't save the download of {}: {source}", without_passwords(.url))]
     Disk { url: String, source: io::Error },
 }
 

@@ -136,6 +136,16 @@ impl LoraConfig {
         self.alpha / if self.rslora { rank.sqrt() } else { rank }
     }
 
+    /// PEFT types `lora_alpha` as an integer, and some programs accept nothing else.
+    pub fn alpha_json(alpha: f32) -> serde_json::Value {
+        let whole = alpha as i32;
+        if whole as f32 == alpha {
+            json!(whole)
+        } else {
+            json!(alpha)
+        }
+    }
+
     /// Builds PEFT's `adapter_config.json` for an adapter of this base model. A Hub model is named
     /// `ORG/NAME`, without the `hf:` prefix.
     pub fn peft_json(&self, base_model: &ModelSource, model: &ModelConfig) -> String {
@@ -156,20 +166,13 @@ impl LoraConfig {
             ModelSource::Hub { repo, revision } => (repo.clone(), revision.as_deref()),
             other => (other.to_string(), None),
         };
-        // PEFT types `lora_alpha` as an integer, and some programs accept nothing else.
-        let whole = self.alpha as i32;
-        let alpha = if whole as f32 == self.alpha {
-            json!(whole)
-        } else {
-            json!(self.alpha)
-        };
         let mut config = json!({
             "peft_type": "LORA",
             "task_type": "CAUSAL_LM",
             "base_model_name_or_path": base_model,
             "revision": revision,
             "r": self.rank,
-            "lora_alpha": alpha,
+            "lora_alpha": Self::alpha_json(self.alpha),
             "lora_dropout": self.dropout,
             "use_rslora": self.rslora,
             "target_modules": modules,
@@ -292,7 +295,12 @@ impl LoraConfig {
                 ("target_modules", json!(names).to_string()),
             ]
         };
-        let mut both = keys(self).into_iter().zip(keys(config));
+        // An export states the scale of rsLoRA as a plain `lora_alpha`.
+        let mut own = self.clone();
+        if (self.scale() / config.scale() - 1.0).abs() < 1e-6 {
+            (own.alpha, own.rslora) = (config.alpha, config.rslora);
+        }
+        let mut both = keys(&own).into_iter().zip(keys(config));
         match both.find(|(own, config)| own != config) {
             None => Ok(()),
             Some(((key, own), (_, config))) => Err(ModelError::Adapter(format!(

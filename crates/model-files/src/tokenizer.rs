@@ -46,10 +46,34 @@ impl Tokenizer {
     /// Returns a hex SHA-256 of the vocabulary and of how a sample text is split. It doesn't depend
     /// on how the tokenizer's file is written, which changes with the version of `tokenizers`.
     pub fn digest(&self) -> String {
-        const SAMPLE: &str = "Tina's 1234567 tokens,\n\n\t  naïve  CASE: 你好 {x_1} ";
+        self.digest_of(&self.tokens_by_id())
+    }
+
+    /// Returns whether `digest` is that of this tokenizer, or of its copy in the other file format. A
+    /// GGUF file fills the vocabulary with placeholders, up to the `rows` of the embedding.
+    pub fn matches_digest(&self, digest: &str, rows: usize) -> bool {
+        let placeholder = |id: u32| format!("[PAD{id}]");
+        let own = self.tokens_by_id();
+        let mut unpadded = own.clone();
+        unpadded.retain(|(id, text)| *text != placeholder(*id));
+        let mut padded = own.clone();
+        let first_free = own.last().map_or(0, |(id, _)| id + 1);
+        padded.extend((first_free..rows as u32).map(|id| (id, placeholder(id))));
+
+        [own, unpadded, padded]
+            .iter()
+            .any(|tokens| self.digest_of(tokens) == digest)
+    }
+
+    fn tokens_by_id(&self) -> Vec<(u32, String)> {
         let vocabulary = self.inner.get_vocab(true).into_iter();
         let mut by_id: Vec<(u32, String)> = vocabulary.map(|(text, id)| (id, text)).collect();
         by_id.sort_unstable();
+        by_id
+    }
+
+    fn digest_of(&self, by_id: &[(u32, String)]) -> String {
+        const SAMPLE: &str = "Tina's 1234567 tokens,\n\n\t  naïve  CASE: 你好 {x_1} ";
         let mut hash = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
         for (id, text) in by_id {
             hash.update(&id.to_le_bytes());

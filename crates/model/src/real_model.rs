@@ -26,8 +26,7 @@ const UNUSUAL: f32 = 0.25;
 const TOLERANCE: f32 = 1.0;
 /// The CPU's copy of the model takes at most this much.
 const BYTES_PER_PARAMETER: usize = 4;
-/// The host must have memory for this many copies, because the run's other processes load their own at
-/// the same time.
+/// With room for fewer copies than this, the run's processes load theirs in turns.
 const CONCURRENT_COPIES: usize = 4;
 /// Those processes free their copies soon, so the available memory is polled for two minutes.
 const POLLS: u32 = 120;
@@ -37,18 +36,18 @@ pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dty
     let config = &model.text.config;
     let copy_bytes = config.parameter_count() as usize * BYTES_PER_PARAMETER;
     let host_bytes = CONCURRENT_COPIES * copy_bytes;
-    if cpu_total().is_none_or(|total| total < host_bytes) {
-        on_gpu.add_warning(format!(
-            "the model's log-probs on {} aren't compared with the CPU's, because that needs a host with \
-             {:.0} GB of memory",
-            on_gpu.device().name(),
-            (host_bytes as f64 / 1e9).ceil()
-        ));
-        return Ok(());
-    }
     // Processes that all see room for one copy would otherwise exhaust the memory together.
     let is_tight = cpu_available().is_some_and(|available| available < host_bytes);
     let _turn = is_tight.then(wait_for_turn);
+    if !can_hold_copy(copy_bytes, cpu_total(), cpu_available()) {
+        on_gpu.add_warning(format!(
+            "the model's log-probs on {} aren't compared with the CPU's, because that needs {:.0} GB of \
+             free host memory",
+            on_gpu.device().name(),
+            (copy_bytes as f64 / 1e9).ceil()
+        ));
+        return Ok(());
+    }
     wait_for_memory(copy_bytes, cpu_available, POLL_INTERVAL)?;
 
     let mut tokens = model.text.tokenizer.encode_document(TEXT)?;
@@ -66,6 +65,13 @@ pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dty
         on_gpu.add_warning(warning);
     }
     Ok(())
+}
+
+/// A large host waits for other programs to free their memory. On a small one, the run itself may be
+/// what leaves no room, so waiting wouldn't help.
+fn can_hold_copy(copy_bytes: usize, total: Option<usize>, available: Option<usize>) -> bool {
+    total.is_some_and(|total| total >= CONCURRENT_COPIES * copy_bytes)
+        || available.is_some_and(|available| available >= copy_bytes)
 }
 
 /// Returns a lock that one of this user's processes holds at a time, or `None` without a cache folder.
@@ -149,5 +155,12 @@ mod tests {
 
         let error = wait_for_memory(100, || Some(99), Duration::ZERO).unwrap_err();
         assert!(error.to_string().contains("other programs"), "{error}");
+    }
+
+    #[test]
+    fn a_small_host_compares_if_one_copy_fits() {
+        assert!(can_hold_copy(6, Some(12), Some(7)));
+        assert!(!can_hold_copy(6, Some(12), Some(5)));
+        assert!(can_hold_copy(6, Some(24), Some(5)));
     }
 }

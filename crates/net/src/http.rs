@@ -1,7 +1,8 @@
 //! Code shared by the HTTP APIs: authentication, request body limits, errors, and serving a port.
-//! Each API is an axum [`Router`].
+//! Each API declares its [`Routes`], which [`guard`] turns into an axum [`Router`].
 
 use std::{
+    convert::Infallible,
     future::pending,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -13,15 +14,18 @@ use axum::{
     extract::{DefaultBodyLimit, Request, State},
     http::{
         HeaderValue, StatusCode,
-        header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE},
+        header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE},
     },
     middleware::{self, Next},
     response::{IntoResponse, Response},
 };
 use futures::StreamExt as _;
 use tokio::{sync::Semaphore, task::JoinHandle, time::timeout};
-use tonic::{Code, transport};
+use tonic::transport;
 
+mod routes;
+
+pub use self::routes::{Routes, guard};
 use crate::{auth::AuthPolicy, listener::Listener};
 
 /// How long the body of a request may take to arrive.
@@ -83,67 +87,18 @@ pub fn write_errors(routes: Router, write: fn(HttpError) -> Response) -> Router 
     ))
 }
 
-/// Merges public routes (`open`) with routes that require authentication (`closed`).
-///
-/// If no auth token is configured, all routes require a `Host` header that names the local machine.
-/// That prevents a DNS rebinding attack by a web site that the user visits.
-pub fn guard(admission: AuthPolicy, open: Router, closed: Router) -> Router {
-    let closed = closed.layer(middleware::from_fn_with_state(admission.clone(), admit));
-    let all = open.merge(closed);
-    all.layer(middleware::from_fn_with_state(admission, check_host))
-}
-
-async fn check_host(
-    State(admission): State<AuthPolicy>,
-    request: Request,
-    next: Next,
-) -> Result<Response, HttpError> {
-    if !admission.allows_host(&request) {
-        return Err(HttpError::new(
-            403,
-            "without a token, this port accepts only requests addressed to localhost",
-        ));
-    }
-    Ok(next.run(request).await)
-}
-
-async fn admit(
-    State(admission): State<AuthPolicy>,
-    mut request: Request,
-    next: Next,
-) -> Result<Response, HttpError> {
-    key_as_token(&mut request);
-    admission.authorize_request(&request).map_err(|status| {
-        let code = match status.code() {
-            Code::Unauthenticated => 401,
-            _ => 403,
-        };
-        HttpError::new(code, status.message())
-    })?;
-    Ok(next.run(request).await)
-}
-
-/// Converts the `x-api-key` header, which Anthropic and Tinker clients send, to a bearer token.
-fn key_as_token(request: &mut Request) {
-    let key = request.headers().get("x-api-key");
-    let key = key.and_then(|key| key.to_str().ok());
-    // Tinker's SDK accepts only keys that begin with `tml-`.
-    let key = key.map(|key| format!("Bearer {}", key.trim_start_matches("tml-")));
-    if let Some(key) = key.and_then(|key| HeaderValue::from_str(&key).ok()) {
-        request.headers_mut().insert(AUTHORIZATION, key);
-    }
-}
-
 /// Reads the whole body of a request to these routes, up to `max_bytes`, so that handlers can take
 /// it as `Bytes`.
-pub fn read_bodies(routes: Router, max_bytes: usize) -> Router {
+pub fn read_bodies(routes: Routes, max_bytes: usize) -> Routes {
     let limits = (
         Arc::new(Semaphore::new(LARGEST_BODIES * max_bytes)),
         max_bytes,
     );
-    routes
-        .layer(DefaultBodyLimit::disable())
-        .layer(middleware::from_fn_with_state(limits, read_body))
+    routes.map(|handler| {
+        handler
+            .layer::<_, Infallible>(DefaultBodyLimit::disable())
+            .layer(middleware::from_fn_with_state(limits.clone(), read_body))
+    })
 }
 
 async fn read_body(

@@ -73,6 +73,10 @@ fn world() -> Option<Arc<dyn World>> {
     WORLD.with_borrow(Clone::clone)
 }
 
+pub(crate) fn is_simulated() -> bool {
+    WORLD.with_borrow(Option::is_some)
+}
+
 /// A listening socket, real or simulated.
 pub enum Socket {
     System(TcpListener),

@@ -248,7 +248,8 @@ fn changed_steps_note(config: &RunConfig, planned: u64, done: u64) -> Option<Str
 
 /// Renders the config as TOML, annotated with where each key was set. See [`RunConfig::explain`].
 pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigError> {
-    RunConfig::explain(config_path(path), owner(path).as_ref(), sets, check_config)
+    let text = RunConfig::explain(config_path(path), owner(path).as_ref(), sets, check_config)?;
+    Ok(tina_base::without_passwords(&text))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use tokio::task::JoinError;
 
 use crate::{
     ChangedModel, DeviceError, OccupiedGpu, OverwriteError, SequenceError, TeacherError,
-    UnusableAdapter, fork::ForkError,
+    TrainedSuite, UnusableAdapter, fork::ForkError,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +44,8 @@ pub enum PrepareError {
     Adapter(#[from] UnusableAdapter),
     #[error(transparent)]
     ChangedModel(#[from] ChangedModel),
+    #[error(transparent)]
+    Suite(#[from] TrainedSuite),
     #[error(transparent)]
     Fork(#[from] ForkError),
     #[error(transparent)]

@@ -8,6 +8,7 @@ use tina_config::{Artifact, Mutability, RunConfig, RunLimit, SettingChange, Trai
 use tina_data::PromptFrame;
 use tina_run::{
     ProgramIdentity,
+    changes::Change,
     folder::{ADAPTERS, JOURNAL_FILE},
     fork::{ForkPoint, ForkSource},
     improvement::current_improvement,
@@ -170,7 +171,7 @@ impl<'a> Parent<'a> {
         let checkpoint = self.check_replay(inputs, &self.source.checkpoints(&parent_id))?;
 
         let settings = SettingChange::between(self.config_of(step + 1), config);
-        let mut changes: Vec<String> = settings.iter().map(ToString::to_string).collect();
+        let mut changes = Vec::from_iter(settings.into_iter().map(Change::Setting));
         let has_other_data = self.journal.dataset_digest()? != inputs.data.digest();
         let mut contents = Vec::new();
         if has_other_data || inputs.record.changed_rows_warning().is_some() {
@@ -186,7 +187,7 @@ impl<'a> Parent<'a> {
         let programs = ProgramSnapshot::take(config).identity;
         let edited = programs.changed_since(&self.programs_of(step)?);
         contents.extend(edited.into_iter().map(str::to_owned));
-        changes.extend(contents.iter().map(|what| format!("{what}: changed")));
+        changes.extend(contents.into_iter().map(Change::Content));
 
         Ok(Fork {
             source: self.source.clone(),

@@ -14,7 +14,6 @@ use tina_data::{Dataset, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TemplateDialect, TextModel, YarnFrom};
 use tina_run::{
     ProgramIdentity,
-    examples::{self, EarlierExamples},
     folder::{ADAPTERS, EXAMPLES_FILE},
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
@@ -28,7 +27,9 @@ use tina_run::{
 use crate::{
     DownloadScope, PrepareError,
     end_token::{TemplateTokens, teaches_ending},
-    model_error, teacher,
+    model_error,
+    separation::{ExampleLoader, check_added_suites},
+    teacher,
 };
 
 /// A resumed run's base model is not the one that it was trained on. The fields `found` and
@@ -89,8 +90,8 @@ pub struct EarlierStart {
     pub(crate) programs: ProgramIdentity,
     pub(crate) model_digest: Option<String>,
     pub(crate) dataset_digest: Option<String>,
-    examples_file: Option<PathBuf>,
-    origin: Option<Origin>,
+    pub(crate) examples_file: Option<PathBuf>,
+    pub(crate) origin: Option<Origin>,
     pub(crate) settings: SettingsHistory,
     pub(crate) fingerprint: String,
     /// These steps are the best one, or were when their evaluation was superseded.
@@ -102,7 +103,7 @@ pub struct EarlierStart {
     /// Whether the evaluations so far show a penalty without negating it.
     pub(crate) has_unnegated_penalties: bool,
     /// Whether this describes the parent of a new fork, which may name other sources on the Hub.
-    is_of_parent: bool,
+    pub(crate) is_of_parent: bool,
 }
 
 impl EarlierStart {
@@ -335,18 +336,19 @@ impl Inputs {
         }
         let base_model = text.clone();
         let renderer = PromptRenderer::new(&config, &mut text)?;
-        let begun_with = EarlierExamples {
-            file: earlier.examples_file.as_deref(),
-            digest: earlier.dataset_digest.as_deref(),
-        };
         let fills_teacher_prompt = earlier.fills_teacher_prompt(&config);
         let mut data_config = config.clone();
         if !fills_teacher_prompt {
             // Its braces are text, so they must not make the dataset keep its rows.
             data_config.teacher.system_prompt = Some(String::new());
         }
-        let data = examples::load(&data_config, &renderer, &note, begun_with)
-            .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
+        let loader = ExampleLoader {
+            config: &data_config,
+            earlier: &earlier,
+            base_model: &base_model,
+            renderer: &renderer,
+        };
+        let data = loader.load(&note)?;
         // A run that has begun goes on, with a warning.
         if earlier.dataset_digest.is_none() {
             tina_data::require_readable_replies(&config, &text, &base_model, &data)?;
@@ -357,6 +359,7 @@ impl Inputs {
             teacher::unprompted_note(&config, &text, &data, origin)?.map(&note);
         }
         let data = data.with_suites(&config, &base_model)?;
+        check_added_suites(&config, &earlier, &data)?;
         // This may download the weights, so the quick checks come first.
         let tokens = earlier.settle_end_token(&mut config, &base_model, &mut text, download)?;
         teacher::check_stop_tokens(&config, &base_model, &text)?;
@@ -372,6 +375,7 @@ impl Inputs {
             teacher,
             earlier.origin,
         )?;
+        record.check_initial_tokenizer(&text)?;
         record.origin.fills_teacher_prompt = fills_teacher_prompt;
         record.untrained_tokens_warning = tokens.warning(&config);
         Ok(Self {

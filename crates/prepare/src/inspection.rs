@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use tina_config::RunConfig;
-use tina_data::{Dataset, PromptRenderer, sft_schedule};
+use tina_data::{Dataset, PromptRenderer, model_fit_warnings, sft_schedule};
 use tina_model::{ModelConfig, ModelSource, TextModel};
 use tina_model_files::source::stored_weights;
 use tina_results::statistics::mean;
@@ -15,7 +15,7 @@ use tina_results::statistics::mean;
 use crate::{
     DownloadScope, EarlierStart, Inputs, Obstacles, PrepareError, SequenceUse, check_sequences,
     derive::max_tokens_without_dataset, describe_data, fill_unset, given_adapters, model_error,
-    settle_steps,
+    settle_steps, start_warnings,
 };
 
 /// The token counts of a dataset's prompts.
@@ -33,7 +33,8 @@ pub struct Inspection {
     pub model: ModelConfig,
     /// This is `None` if an obstacle kept the dataset from being read.
     pub data: Option<Dataset>,
-    pub untrained_tokens_warning: Option<String>,
+    /// The warnings that `tina up` would start with, as far as the inputs are on this machine.
+    pub warnings: Vec<String>,
 }
 
 impl Inspection {
@@ -81,11 +82,11 @@ impl Inspection {
             SequenceUse::Training,
         ))?;
         Ok(Self {
+            warnings: start_warnings(&config, Some(&record)),
             config,
             derived,
             model: text.config,
             data: Some(data),
-            untrained_tokens_warning: record.untrained_tokens_warning,
         })
     }
 
@@ -94,6 +95,9 @@ impl Inspection {
         mut text: TextModel,
         obstacles: &mut Obstacles,
     ) -> Result<Self, PrepareError> {
+        // A template that can't be read is reported below.
+        let mut warnings = model_fit_warnings(&config, &text).unwrap_or_default();
+        warnings.extend(start_warnings(&config, None));
         // This gives `text` the run's chat template.
         obstacles.tolerate(PromptRenderer::new(&config, &mut text).map(drop))?;
         if config.sampling.max_tokens.is_none() {
@@ -111,7 +115,7 @@ impl Inspection {
             derived: Vec::new(),
             model: text.config,
             data: None,
-            untrained_tokens_warning: None,
+            warnings,
         })
     }
 

@@ -10,7 +10,8 @@
 //! - `inputs` loads the tokenizer and the dataset, `describe` tells the user about them, and `sft` chooses
 //!   the examples of SFT steps. `teacher` and `given_adapters` validate the other models and adapters
 //!   that a config names, and `sequences` checks its lengths and constraints against the model.
-//!   `end_token` finds the chat template's tokens that the model was never trained on.
+//!   `end_token` finds the chat template's tokens that the model was never trained on. `separation`
+//!   keeps trained examples out of the evaluations, and `warnings` has those of `tina up` and `tina check`.
 //! - [`initial_policy`] finds the stored results of the policy that the run starts from.
 //! - [`fork`] checks a run that starts from a step of another, and [`replay`] that the steps since its
 //!   checkpoint can be trained again. `history` continues the record of a run's settings, and
@@ -35,11 +36,13 @@ mod preflight;
 #[cfg(test)]
 mod recipes;
 pub mod replay;
+mod separation;
 mod sequences;
 mod sft;
 mod start;
 mod stopping;
 mod teacher;
+mod warnings;
 mod weight_type;
 
 pub use tina_model_files::source::DownloadScope;
@@ -57,10 +60,12 @@ pub use self::{
     obstacles::Obstacles,
     overwrite::OverwriteError,
     preflight::{Input, InputDigests, Preflight, changed_programs, preflight},
+    separation::TrainedSuite,
     sequences::{SequenceError, SequenceUse, check_sequences, longest_sequence},
     sft::sft_examples,
     start::StartOptions,
     stopping::run_unless_stopped,
     teacher::{TeacherError, check_teacher_model},
+    warnings::start_warnings,
     weight_type::{OccupiedGpu, widest_that_fits},
 };

@@ -1,5 +1,6 @@
 //! The steps of preparing a new, resumed or forked training run, in the order in which they are taken.
 
+use tina_base::private_folder;
 use tina_config::{Choices, Importance, RunConfig};
 use tina_model::Dtype;
 use tina_run::{StopRequests, folder::RunFolder, fork::ForkSource, journal};
@@ -37,6 +38,10 @@ impl StartOptions {
         }
         let folder = RunFolder::claim(&self.config, self.resume, self.overwrite)?;
         folder.check_links()?;
+        // A file system may have no permissions, and only a folder's owner can change them.
+        if let Err(error) = private_folder::close_to_others(folder.path()) {
+            tracing::warn!("other users can read {}: {error}", folder.path().display());
+        }
         if let Some(source) = &self.fork {
             overwrite::check_parent(source, &folder)?;
         }

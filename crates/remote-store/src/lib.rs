@@ -29,16 +29,17 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{
+    ClientConfigKey::AllowHttp,
     ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, UpdateVersion,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
-    azure::MicrosoftAzureBuilder,
+    azure::{AzureConfigKey, MicrosoftAzureBuilder},
     gcp::GoogleCloudStorageBuilder,
     local::LocalFileSystem,
     path::Path as Name,
 };
 use tina_base::{
     digest::{hex, sha256},
-    threads,
+    private_folder, threads, without_passwords,
 };
 use tokio::time::timeout;
 
@@ -108,10 +109,15 @@ fn is_unsupported(error: &object_store::Error) -> bool {
 fn with_root_cause(error: &object_store::Error) -> String {
     let message = error.to_string();
     let causes = iter::successors(error.source(), |cause| (*cause).source());
-    match causes.last().map(ToString::to_string) {
+    without_passwords(&match causes.last().map(ToString::to_string) {
         Some(cause) if !message.contains(&cause) => format!("{message}: {cause}"),
         _ => message,
-    }
+    })
+}
+
+/// An endpoint that the user writes with `http://` is used, unless the variable forbids that.
+fn allows_http(prefix: &str) -> String {
+    std::env::var(format!("{prefix}_ALLOW_HTTP")).unwrap_or_else(|_| "true".to_owned())
 }
 
 /// One run's storage in a bucket or shared folder.
@@ -122,6 +128,8 @@ pub struct Store {
     folder: Name,
     /// The run's location, for error messages.
     place: String,
+    /// The run's folder, if the store is a directory.
+    local_folder: Option<PathBuf>,
     /// The digests of the most recently published adapters, newest last.
     recent: Mutex<VecDeque<String>>,
     /// Whether the last request failed.
@@ -149,6 +157,7 @@ impl Store {
                 .with_retry(retry)
                 // Some servers can't delete several objects at once.
                 .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true")
+                .with_config(AmazonS3ConfigKey::Client(AllowHttp), allows_http("AWS"))
                 .with_http_connector(Http)
                 .build()
                 .map(|store| Arc::new(store) as _),
@@ -161,6 +170,7 @@ impl Store {
             "az" => MicrosoftAzureBuilder::from_env()
                 .with_url(url)
                 .with_retry(retry)
+                .with_config(AzureConfigKey::Client(AllowHttp), allows_http("AZURE"))
                 .with_http_connector(Http)
                 .build()
                 .map(|store| Arc::new(store) as _),
@@ -177,7 +187,10 @@ impl Store {
             },
         })?;
         let folder = Name::from(format!("{prefix}/{run}"));
-        Ok(Self::over(objects, folder, place))
+        Ok(Self {
+            local_folder: scheme.is_empty().then(|| Path::new(root).join(run)),
+            ..Self::over(objects, folder, place)
+        })
     }
 
     fn over(objects: Arc<dyn ObjectStore>, folder: Name, place: String) -> Self {
@@ -185,6 +198,7 @@ impl Store {
             objects,
             folder,
             place,
+            local_folder: None,
             recent: Mutex::default(),
             is_down: AtomicBool::new(false),
             lacks_conditions: AtomicBool::new(false),
@@ -240,7 +254,17 @@ impl Store {
         response.map_err(|message| self.failed(message))
     }
 
+    /// A directory has all that the run's own folder has, so it is as private.
+    async fn create_local_folder(&self) -> Result<()> {
+        let Some(folder) = self.local_folder.clone() else {
+            return Ok(());
+        };
+        let create = move || private_folder::create(&folder).map_err(at(&folder));
+        self.work(create).await?
+    }
+
     async fn put(&self, name: &Name, bytes: Vec<u8>) -> Result<()> {
+        self.create_local_folder().await?;
         let size = bytes.len();
         let put = self.objects.put(name, bytes.into());
         let put = self.with_deadline(size, put).await?;
@@ -341,6 +365,7 @@ impl Store {
     ) -> Result<bool> {
         use object_store::Error::{AlreadyExists, Precondition};
         let json = serde_json::to_vec(manifest).map_err(|error| self.damaged(error.to_string()))?;
+        self.create_local_folder().await?;
         let has_version =
             |version: &UpdateVersion| version.e_tag.is_some() || version.version.is_some();
         let mode = match replaced {

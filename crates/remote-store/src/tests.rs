@@ -358,10 +358,19 @@ async fn a_shared_folder_is_a_store_too() {
     store.restore(&state, &back).await.unwrap();
     assert_eq!(contents(&back), contents(&fixture.run()));
     assert_eq!(fs::read_dir(root.join("mine/blobs")).unwrap().count(), 4);
+    let permissions = fs::metadata(root.join("mine")).unwrap().permissions();
+    assert_eq!(
+        std::os::unix::fs::PermissionsExt::mode(&permissions) & 0o077,
+        0
+    );
 }
 
 async fn first_s3_error(endpoint: &str) -> String {
-    let objects = AmazonS3Builder::new()
+    first_error_with(AmazonS3Builder::new().with_allow_http(true), endpoint).await
+}
+
+async fn first_error_with(builder: AmazonS3Builder, endpoint: &str) -> String {
+    let objects = builder
         .with_http_connector(Http)
         .with_retry(RetryConfig {
             max_retries: 0,
@@ -402,4 +411,27 @@ async fn a_failed_connection_is_reported_with_its_cause() {
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let error = first_s3_error(&format!("http://{}", socket.local_addr().unwrap())).await;
     assert!(error.contains("os error"), "{error}");
+}
+
+#[tokio::test]
+async fn a_proxy_gets_the_requests_unless_the_host_is_excluded() {
+    let [store, proxy] = [(); 2].map(|()| MockServer::start(|_| Response::new(403)));
+    let builder = AmazonS3Builder::new()
+        .with_allow_http(true)
+        .with_proxy_url(proxy.url());
+    let counts = || [store.take_requests().len(), proxy.take_requests().len()];
+
+    first_error_with(builder.clone(), &store.url()).await;
+    assert_eq!(counts(), [0, 1]);
+    first_error_with(builder.with_proxy_excludes("127.0.0.1"), &store.url()).await;
+    assert_eq!(counts(), [1, 0]);
+}
+
+/// `object_store` asks for such a client to send a web identity token.
+#[tokio::test]
+async fn nothing_is_sent_in_plaintext_if_http_is_not_allowed() {
+    let server = MockServer::start(|_| Response::new(403));
+    let error = first_error_with(AmazonS3Builder::new(), &server.url()).await;
+    assert!(server.requests().is_empty(), "{error}");
+    assert!(error.contains("scheme is not allowed"), "{error}");
 }

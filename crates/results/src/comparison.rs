@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tina_config::{ResampleOn, RewardAggregation, RunConfig};
 use tina_reward::UnscoredPolicy;
 
-use crate::{Completion, outcome::task_scores, statistics::mean};
+use crate::{Completion, outcome::resampling_scores, statistics::mean};
 
 /// Added to the standard deviation to avoid dividing by almost zero when a group's rewards are
 /// nearly equal.
@@ -107,7 +107,7 @@ impl Comparison {
 
 fn filtered_values(config: &RunConfig, group: &[Arc<Completion>]) -> Vec<Option<f64>> {
     let mut values = Comparison::from_aggregation(config).values(group);
-    let scores = Vec::from_iter(task_scores(config, group).into_iter().flatten());
+    let scores = Vec::from_iter(resampling_scores(config, group).into_iter().flatten());
     // If `eval.reward` has scored no completion, nothing says that they are equally correct.
     if !scores.is_empty() && scores.iter().all(|score| *score == scores[0]) {
         let center = mean(values.iter().copied().flatten());
@@ -259,5 +259,24 @@ mod tests {
         let alone = group(&[[Some(0.1)], [None]]);
         assert_eq!(each(&[1.0]).values(&alone), [Some(0.0), None]);
         assert!(!each(&[1.0]).has_nonzero_advantage(&alone));
+    }
+
+    #[test]
+    fn dynamic_sampling_drops_a_group_only_if_its_accuracies_are_equal() {
+        let text = "run.name = 'r'\nmodel.source = 'hf:a/b'\nalgorithm.max_resamples = 1\n\
+                    reward = [{kind = 'python', name = 'r', path = 'a.py'}]";
+        let comparison = Comparison::new(&RunConfig::from_toml(text).unwrap());
+        let is_kept = |accuracies: [f64; 2]| {
+            let mut group = group(&[[Some(0.1)], [Some(0.9)]]);
+            for (completion, accuracy) in group.iter_mut().zip(accuracies) {
+                let completion = Arc::get_mut(completion).unwrap();
+                completion.rewards[0].metrics = vec![("acc".into(), accuracy)];
+                completion.correct = accuracy >= 1.0;
+            }
+            comparison.has_nonzero_advantage(&group)
+        };
+
+        assert!(is_kept([0.3, 0.7]) && is_kept([0.0, 0.5]) && is_kept([0.0, 1.0]));
+        assert!(!is_kept([0.3, 0.3]) && !is_kept([0.0, 0.0]) && !is_kept([1.0, 1.0]));
     }
 }

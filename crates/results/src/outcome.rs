@@ -89,12 +89,11 @@ impl Outcome {
 
     /// Functions that return `acc` still say what is correct.
     fn from_sum(rewards: &[RewardValue], config: &RunConfig) -> Self {
-        let pairs = || config.reward.iter().zip(rewards);
-        let stated = pairs().filter_map(|(reward, value)| stated_accuracy(value, Some(reward)));
-        let accuracy = stated.reduce(f64::min);
+        let accuracy = lowest_accuracy(rewards, config);
 
         // A rank within a group says nothing about the policy.
-        let absolute = pairs().filter(|(reward, _)| !reward.kind.rule().is_relative());
+        let pairs = config.reward.iter().zip(rewards);
+        let absolute = pairs.filter(|(reward, _)| !reward.kind.rule().is_relative());
         let sum = WeightedSum::new(absolute);
         Self {
             reward: sum.is_scored.then_some(sum.value),
@@ -195,6 +194,38 @@ pub fn task_scores(config: &RunConfig, group: &[Arc<Completion>]) -> Vec<Option<
         });
     }
     scores
+}
+
+/// Works like [`task_scores`], but a fractional `acc` counts with its value, as in verl's dynamic sampling.
+pub(crate) fn resampling_scores(config: &RunConfig, group: &[Arc<Completion>]) -> Vec<Option<f64>> {
+    let mut scores = task_scores(config, group);
+    for (score, completion) in scores.iter_mut().zip(group) {
+        if score.is_some()
+            && let Some(accuracy) = deciding_accuracy(&completion.rewards, config)
+        {
+            *score = Some((accuracy as f32).into());
+        }
+    }
+    scores
+}
+
+/// Returns the `acc` that decides whether a completion is correct, if a function has returned one.
+fn deciding_accuracy(rewards: &[RewardValue], config: &RunConfig) -> Option<f64> {
+    if config.has_rival_rewards() {
+        return lowest_accuracy(rewards, config);
+    }
+    let deciding = deciding_reward(rewards, Some(config))?;
+    let configured = config
+        .reward
+        .iter()
+        .find(|reward| reward.name == *deciding.name);
+    stated_accuracy(deciding, configured)
+}
+
+fn lowest_accuracy(rewards: &[RewardValue], config: &RunConfig) -> Option<f64> {
+    let pairs = config.reward.iter().zip(rewards);
+    let stated = pairs.filter_map(|(reward, value)| stated_accuracy(value, Some(reward)));
+    stated.reduce(f64::min)
 }
 
 /// A function may omit `acc` for a malformed completion, but a group's scores need one scale.

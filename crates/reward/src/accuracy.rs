@@ -21,6 +21,7 @@ section! {
         /// occurs in the completion is used, at its last occurrence. If none occurs, the answer is
         /// incorrect. Empty: verify the whole completion.
         #[check = no_empty_text]
+        #[public = Text]
         after: Vec<String> = Vec::new();
         /// Reproduce the scores of this published implementation.
         compat: Option<Compat> = None;

@@ -34,6 +34,7 @@ section! {
     Code {
         /// The field with the tests. Unset: the first of tests, test_list, test, test_cases,
         /// input_output, verification_info and reward_model.ground_truth that the row has.
+        #[public = Text]
         tests_field: Option<String> = None;
         /// Whether the reward is the share of the tests that pass.
         partial: bool = false;
@@ -43,6 +44,7 @@ section! {
         sandbox: Isolation = Isolation::Bubblewrap;
         /// The Python interpreter, version 3.10 or later. The code can import its packages.
         #[change = EachStart]
+        #[public = Location]
         interpreter: String = "python3".to_owned();
         /// Number of completions that are tested at once. Unset: the number of cores.
         #[change = EachStart]

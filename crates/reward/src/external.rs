@@ -23,6 +23,7 @@ section! {
         /// started, and reads and writes JSON lines. A file that isn't in that directory is looked
         /// up next to the config.
         #[check = program]
+        #[public = Command]
         command: Vec<String>;
         /// What one request contains. `completion`: a single completion, as soon as it has been
         /// sampled; `step`: all completions of a step or evaluation, ordered by group.

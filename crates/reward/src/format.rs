@@ -38,6 +38,7 @@ section! {
         /// lists the formats.
         rule: FormatRule = FormatRule::Tina;
         /// For rule `code`: the language of the fenced code block. Unset: python.
+        #[public = Text]
         language: Option<String> = None;
     }
 }

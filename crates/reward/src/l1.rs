@@ -32,6 +32,7 @@ macro_rules! l1 {
                 target: Option<u64> = None;
                 /// Regular expression whose first group is the length in the prompt. Unset: one that finds
                 /// "Think for N tokens".
+                #[public = Text]
                 target_pattern: Option<Pattern> = None;
                 /// Penalty per token of difference from the requested length.
                 #[range = 0.0..]

@@ -50,6 +50,7 @@ section! {
         #[check = address]
         url: String;
         /// The judge model's name on that server. Unset: the server's only model.
+        #[public = ModelName]
         model: Option<String> = None;
         /// Name of the environment variable that holds the API key.
         #[change = EachStart]
@@ -57,6 +58,7 @@ section! {
         /// The rubric for a good completion: strings, or `{ text = "...", weight = 2.0 }`. Each
         /// criterion should be a single statement that can be answered with yes or no.
         #[check = some_criteria]
+        #[public = Text]
         criteria: Vec<Criterion>;
         /// `each`: every completion is judged independently, with one request per criterion.
         /// `group`: all completions of a prompt are ranked in one request. Ranking costs less and

@@ -13,6 +13,7 @@ section! {
     /// 1 if a regular expression matches anywhere in the completion, else 0. Matching takes linear time.
     Regex {
         /// The regular expression, in the syntax of Rust's regex crate.
+        #[public = Text]
         pattern: Pattern;
     }
 }

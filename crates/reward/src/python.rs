@@ -12,16 +12,20 @@ section! {
     Python {
         /// The Python file (verl's `custom_reward_function.path`). If it isn't in the directory
         /// where tina is started, it is looked up next to the config.
+        #[public = Location]
         path: String;
         /// The name of the function or callable object, or of a factory or class that makes it.
+        #[public = Text]
         function: String = "compute_score".to_owned();
         /// Further keyword arguments of the function (verl's `reward_kwargs`), or the arguments of
         /// its factory or class.
+        #[public = Arguments]
         kwargs: Arguments = Arguments::default();
         /// Whether `solution_str` begins with the prompt, as it did in early versions of verl.
         with_prompt: bool = false;
         /// `ground_truth` is only the part of the reference answer after this marker, such as `####`
         /// in GSM8K. A number there loses its thousands separators. Unset: the whole answer.
+        #[public = Text]
         ground_truth_after: Option<String> = None;
         /// What a function that takes a batch, as TRL's do, gets in one call. `step`: all completions
         /// of a step or evaluation, ordered by group; `completion`: a list of one. Unset: `step`.
@@ -31,6 +35,7 @@ section! {
         conversational: Option<bool> = None;
         /// The Python interpreter, which must have the packages that the file imports.
         #[change = EachStart]
+        #[public = Location]
         interpreter: String = "python3".to_owned();
         /// Number of processes, each of which makes one call at a time.
         #[change = EachStart]

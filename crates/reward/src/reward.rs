@@ -110,6 +110,7 @@ section! {
         kind: Kind;
         /// Name in logs and metrics. Unset: its kind.
         #[change = Fork(Scores, Evaluations)]
+        #[public = Text]
         name: Option<String> = None;
         /// Weight in the sum. 0: the value is logged but doesn't count.
         #[change = Fork(Scores)]
@@ -121,9 +122,11 @@ section! {
         unscored: UnscoredPolicy = UnscoredPolicy::Skip;
         /// The datasets of data.sources to which this reward applies, each by its file name, with
         /// or without the extension. Unset: all of them.
+        #[public = Location]
         sources: Option<Vec<String>> = None;
         /// Conditions that a row must meet for this reward to apply to it, written as in
         /// data.filter: `['data_source == "gsm8k"']`.
+        #[public = Text]
         filter: Vec<String> = Vec::new();
     }
 }

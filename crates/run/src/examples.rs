@@ -3,10 +3,15 @@
 use std::{io::ErrorKind, path::Path};
 
 use tina_config::RunConfig;
-use tina_data::{DataError, Dataset, Preparation, ProgressCallback, PromptRenderer, ReaderOptions};
+use tina_data::{
+    DataError, Dataset, Preparation, ProgressCallback, PromptRenderer, ReaderOptions, Separation,
+};
 
-use crate::upgrade::examples::{inherited_options, open_copy, read_as_begun};
 pub use crate::upgrade::readers::options_named;
+use crate::{
+    open::{RunError, origin::initial_provenance},
+    upgrade::examples::{inherited_options, open_copy, read_as_begun},
+};
 
 /// What a resumed run, or the parent of a fork, has recorded of its examples.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,9 +29,10 @@ pub fn load(
     renderer: &PromptRenderer<'_>,
     note: &ProgressCallback<'_>,
     earlier: EarlierExamples<'_>,
+    separation: &Separation,
 ) -> Result<Dataset, DataError> {
     let read = |options| {
-        let data = read_as_begun(config, renderer, note, earlier, options);
+        let data = read_as_begun(config, renderer, note, earlier, options, separation);
         data.map_err(|error| with_advice_if_moved(error, earlier))
     };
     let mut options = &ReaderOptions::DEFAULT;
@@ -46,7 +52,7 @@ pub fn load(
         });
         match stored {
             Ok(Some(stored)) => {
-                if let Some(data) = stored.split(config, options)? {
+                if let Some(data) = stored.split(config, renderer, options, separation)? {
                     return Ok(data);
                 }
             }
@@ -58,6 +64,31 @@ pub fn load(
         }
     }
     Ok(read(options)?.with_snapshot(wanted))
+}
+
+/// Returns what keeps the training data of `lora.init_from` out of a new run's held-out set.
+pub fn initial_separation(config: &RunConfig) -> Result<Separation, RunError> {
+    let trained = initial_provenance(config)?.map(|initial| initial.prompts);
+    Ok(Separation {
+        trained: trained.unwrap_or_default(),
+        ..Separation::default()
+    })
+}
+
+/// Reads the dataset with the held-out set that a new run of `config` would have.
+pub fn read_for_new_run(
+    config: &RunConfig,
+    renderer: &PromptRenderer<'_>,
+    note: &ProgressCallback<'_>,
+) -> Result<Dataset, RunError> {
+    let separation = initial_separation(config)?;
+    Ok(Dataset::read(
+        config,
+        renderer,
+        &ReaderOptions::DEFAULT,
+        &separation,
+        note,
+    )?)
 }
 
 /// Adds the remedy to the error for a stored run whose dataset is missing.

@@ -7,7 +7,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use tina_base::atomic_file::{remove_abandoned, replace_file};
+use tina_base::{
+    atomic_file::{remove_abandoned, replace_file},
+    private_folder,
+};
 use tina_config::RunConfig;
 
 use crate::{
@@ -267,7 +270,7 @@ impl RunFolder {
         if resume && !has_run && !path_as_set.join(BEING_SET_ASIDE).exists() {
             return Err(FolderError::no_run(&path_as_set));
         }
-        let path = fs::create_dir_all(&path_as_set).and_then(|()| path_as_set.canonicalize());
+        let path = private_folder::create(&path_as_set).and_then(|()| path_as_set.canonicalize());
         let path = path.map_err(|source| FolderError::file(&path_as_set, &source))?;
         let folder = Self {
             _lock: lock(&path, LockHolder::Coordinator)?,

@@ -4,14 +4,20 @@
 //! Text that a reward, an environment or a failing process has written is never shown, because an
 //! exception may quote anything.
 
-use tina_config::{SettingChange, public_location};
+use std::path::Path;
+
+use serde_json::{Value, json};
+use tina_config::public_location;
 use tina_metrics::StepRecord;
 use tina_proto::v1::RunChange;
 
-use crate::{EndReason, StopCause, fork::ForkPoint, messages};
-
-/// How a change of an input's content ends. The text before it names the input.
-const CONTENT_CHANGES: [&str; 2] = [": changed", ": reloaded"];
+use crate::{
+    EndReason, StopCause,
+    changes::{self, Change},
+    fork::ForkPoint,
+    journal::{JournalError, JournalReader},
+    messages,
+};
 
 pub fn end(reason: &EndReason) -> EndReason {
     let pointer = || format!("the reason is in its {}", messages::ERROR_FILE);
@@ -45,73 +51,73 @@ pub fn step(mut record: StepRecord) -> StepRecord {
     record
 }
 
-pub fn fork(point: ForkPoint) -> ForkPoint {
-    ForkPoint {
-        changes: changes(&point.changes),
-        ..point
-    }
+pub fn fork(point: ForkPoint) -> Value {
+    json!({
+        "parent": point.parent,
+        "parent_id": point.parent_id,
+        "step": point.step,
+        "changes": Vec::from_iter(point.changes.iter().map(describe)),
+    })
 }
 
-pub fn run_change(change: RunChange) -> RunChange {
-    RunChange {
-        step: change.step,
-        changes: changes(&change.changes),
-    }
+/// Works like [`changes::read`], with only what may be shown of each change.
+pub fn changes(journal: &JournalReader, run_dir: &Path) -> Result<Vec<RunChange>, JournalError> {
+    changes::read_with(journal, run_dir, describe)
 }
 
-fn changes(texts: &[String]) -> Vec<String> {
-    Vec::from_iter(texts.iter().map(|text| change(text)))
-}
-
-fn change(text: &str) -> String {
-    if let Some(change) = SettingChange::from_text(text) {
-        let shown = change.public();
-        if shown.was == shown.is {
-            return format!("{}: changed", shown.key);
+fn describe(change: &Change) -> String {
+    let shown = match change {
+        Change::Setting(setting) => {
+            let setting = setting.public();
+            if setting.was == setting.is {
+                Change::Content(setting.key)
+            } else {
+                Change::Setting(setting)
+            }
         }
-        return shown.to_string();
-    }
-
-    let (input, _) = text.split_once(": ").unwrap_or_default();
-    let mut endings = CONTENT_CHANGES.into_iter();
-    let ending = endings.find(|ending| text.ends_with(ending));
-    format!(
-        "{}{}",
-        public_location(input),
-        ending.unwrap_or(CONTENT_CHANGES[0])
-    )
+        Change::Content(input) => Change::Content(public_location(input).to_owned()),
+        Change::Reloaded => Change::Reloaded,
+    };
+    shown.to_string()
 }
 
 #[cfg(test)]
 mod tests {
+    use tina_config::SettingChange;
+
     use super::*;
+
+    fn setting(key: &str, was: &str, is: &str) -> Change {
+        let [key, was, is] = [key, was, is].map(str::to_owned);
+        Change::Setting(SettingChange { key, was, is })
+    }
 
     #[test]
     fn a_change_shows_only_public_values() {
-        for (stored, shown) in [
+        for (change, shown) in [
             (
-                "learner.lr: was 0.01, is 0.001",
+                setting("learner.lr", "0.01", "0.001"),
                 "learner.lr: was 0.01, is 0.001",
             ),
             (
-                "reward.0.kwargs: was { key = \"a\" }, is { key = \"b\" }",
+                setting("reward.0.kwargs", "{ key = 'a' }", "{ key = 'b' }"),
                 "reward.0.kwargs: changed",
             ),
             (
-                "teacher.url: was unset, is \"http://a\"",
+                setting("teacher.url", "unset", "'http://a'"),
                 "teacher.url: was unset, is \"(omitted)\"",
             ),
             (
-                "reward.0.command: was [\"a, is damaged",
+                setting("reward.0.command", "['a", "damaged"),
                 "reward.0.command: changed",
             ),
             (
-                "a.py (reward.0.path): changed",
+                Change::Content("/home/me/a.py (reward.0.path)".to_owned()),
                 "a.py (reward.0.path): changed",
             ),
-            ("the programs: reloaded", "the programs: reloaded"),
+            (Change::Reloaded, "the programs: reloaded"),
         ] {
-            assert_eq!(change(stored), shown);
+            assert_eq!(describe(&change), shown);
         }
     }
 }

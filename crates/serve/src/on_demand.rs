@@ -10,7 +10,10 @@ use axum::{
     routing::any,
 };
 use tina_base::threads;
-use tina_net::{auth::AuthPolicy, http::guard};
+use tina_net::{
+    auth::{AuthPolicy, Permission},
+    http::{Routes, guard},
+};
 use tokio::sync::Mutex;
 use tower_service::Service as _;
 
@@ -49,9 +52,7 @@ pub fn lazy_model_router(
         let Ok(response) = routes.call(request).await;
         Ok::<Response, ApiError>(response)
     };
-    guard(
-        admission,
-        Router::new(),
-        Router::new().route("/runs/{run}/v1/{*path}", any(answer)),
-    )
+    // This permission covers loading the model. The run's own route then checks its own.
+    let routes = Routes::default().route("/runs/{run}/v1/{*path}", Permission::Read, any(answer));
+    guard(admission, routes)
 }

@@ -25,8 +25,8 @@ use futures::future::OptionFuture;
 use serde_json::{Map, Value, json};
 use tina_base::threads;
 use tina_net::{
-    auth::AuthPolicy,
-    http::{HttpError, SMALL_BODY, guard, now, read_bodies, typed_response, write_errors},
+    auth::{AuthPolicy, Permission},
+    http::{HttpError, Routes, SMALL_BODY, guard, now, read_bodies, typed_response, write_errors},
     listener::{ListenError, ListenOptions, Listener},
 };
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
@@ -146,42 +146,56 @@ pub(crate) fn router(served: ServedModel, admission: AuthPolicy) -> Router {
         run: served.run.clone(),
         loaded: Mutex::new(Some(Api::new(served))),
     });
-    let open = Router::new()
-        .route("/health", get(async || json_response(200, &json!({}))))
-        .route("/v1/{*path}", any(missing));
-    // Give the paths without `/v1` explicit routes to an error message, because otherwise the
-    // dashboard may handle them as the fallback for unknown paths.
-    let open = WITHOUT_V1
-        .iter()
-        .fold(open, |open, path| open.route(path, any(missing)));
-    let posted = Router::new()
-        .route("/v1/chat/completions", chat(ChatApi::Completions))
-        .route("/v1/responses", chat(ChatApi::Responses))
-        .route("/v1/messages", chat(ChatApi::Messages))
-        .route("/v1/messages/count_tokens", reading(count_tokens))
-        .route("/v1/completions", post(completions))
-        .route("/inference/v1/generate", post(generate))
-        .route("/v1/feedback", reading(feedback::add))
-        .route("/v1/feedback/list", reading(feedback::list))
-        .route("/v1/feedback/delete", reading(feedback::delete))
-        .route("/v1/improve", reading(feedback::improve))
-        .route("/tokenize", reading(request::tokenize))
-        .route("/detokenize", reading(request::detokenize))
-        .method_not_allowed_fallback(wrong_method)
-        .with_state(Arc::clone(&api));
-    let posted = read_bodies(posted, MAX_BODY).layer(middleware::from_fn(only_json));
-    let read = Router::new()
-        .route("/v1/models", get(models))
-        .route("/v1/models/{name}", get(model))
-        .route("/tokenizer_info", get(tokenizer_info))
-        .method_not_allowed_fallback(wrong_method)
-        .with_state(api);
-    let routes = write_errors(guard(admission, open, posted.merge(read)), |error| {
+    let posted = post_routes().map(|handler| handler.fallback(wrong_method));
+    let posted = read_bodies(posted.with_state(Arc::clone(&api)), MAX_BODY)
+        .map(|handler| handler.layer(middleware::from_fn(only_json)));
+    let read = get_routes().map(|handler| handler.fallback(wrong_method));
+    let routes = public_routes().merge(posted).merge(read.with_state(api));
+
+    let routes = write_errors(guard(admission, routes), |error| {
         ApiError::from(error).into_response()
     });
     routes
         .layer(middleware::from_fn(write_as_anthropic))
         .layer(middleware::from_fn(cors::allow_local_pages))
+}
+
+fn public_routes() -> Routes {
+    let health = get(async || json_response(200, &json!({})));
+    let mut routes = Routes::default()
+        .route("/health", Permission::Public, health)
+        .route("/v1/{*path}", Permission::Public, any(missing));
+    // Give the paths without `/v1` explicit routes to an error message, because otherwise the
+    // dashboard may handle them as the fallback for unknown paths.
+    for path in WITHOUT_V1 {
+        routes = routes.route(path, Permission::Public, any(missing));
+    }
+    routes
+}
+
+fn post_routes() -> Routes<Arc<ApiSource>> {
+    use Permission::{Operate, Read};
+
+    Routes::default()
+        .route("/v1/chat/completions", Read, chat(ChatApi::Completions))
+        .route("/v1/responses", Read, chat(ChatApi::Responses))
+        .route("/v1/messages", Read, chat(ChatApi::Messages))
+        .route("/v1/messages/count_tokens", Read, reading(count_tokens))
+        .route("/v1/completions", Read, post(completions))
+        .route("/inference/v1/generate", Read, post(generate))
+        .route("/v1/feedback", Operate, reading(feedback::add))
+        .route("/v1/feedback/list", Operate, reading(feedback::list))
+        .route("/v1/feedback/delete", Operate, reading(feedback::delete))
+        .route("/v1/improve", Operate, reading(feedback::improve))
+        .route("/tokenize", Read, reading(request::tokenize))
+        .route("/detokenize", Read, reading(request::detokenize))
+}
+
+fn get_routes() -> Routes<Arc<ApiSource>> {
+    Routes::default()
+        .route("/v1/models", Permission::Read, get(models))
+        .route("/v1/models/{name}", Permission::Read, get(model))
+        .route("/tokenizer_info", Permission::Read, get(tokenizer_info))
 }
 
 /// Converts errors from the Messages API to Anthropic's error format.

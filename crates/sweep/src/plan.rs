@@ -216,7 +216,8 @@ fn sweep_folder(options: &SweepOptions, base: &RunConfig) -> Result<PathBuf, Swe
 }
 
 fn lock_folder(folder: &Path) -> Result<File, SweepError> {
-    fs::create_dir_all(folder).map_err(SweepError::in_file(&shell::short_path(folder)))?;
+    tina_base::private_folder::create(folder)
+        .map_err(SweepError::in_file(&shell::short_path(folder)))?;
     Ok(folder::lock(folder, LockHolder::Sweep)?)
 }
 

@@ -197,9 +197,12 @@ impl<T> CallQueue<T> {
         (!self.waiting.is_empty()).then_some(self.next)
     }
 
-    pub(crate) fn skip_missing(&mut self) {
-        let first = self.waiting.first_key_value();
-        self.next = first.map_or(self.next, |(first, _)| *first);
+    /// Gives up on the missing call, and returns those that have waited for it.
+    pub(crate) fn take_waiting(&mut self) -> Vec<T> {
+        if let Some((last, _)) = self.waiting.last_key_value() {
+            self.next = last.saturating_add(1);
+        }
+        std::mem::take(&mut self.waiting).into_values().collect()
     }
 }
 
@@ -228,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_never_comes_is_skipped() {
+    fn the_calls_after_one_that_never_comes_are_not_made() {
         let mut order = CallQueue::new();
         assert!(order.push(3, 'c').is_none() && order.push(4, 'd').is_none());
         assert_eq!((order.pop(), order.missing()), (None, Some(1)));
-        order.skip_missing();
-        assert_eq!((order.pop(), order.pop()), (Some('c'), Some('d')));
+        assert_eq!(order.take_waiting(), ['c', 'd']);
+        assert_eq!((order.pop(), order.missing()), (None, None));
         assert_eq!(order.push(2, 'b'), Some('b'), "too late");
         assert!(order.push(5, 'e').is_none());
         assert_eq!(order.pop(), Some('e'));

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// How long queued calls wait for a missing earlier call. Clients send a model's calls in sequence,
-/// so a gap means that a call failed on the client, which already knows that.
+/// and the SDK skips no number, so a gap means that a call was lost.
 const MISSING_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -85,8 +85,15 @@ pub(crate) async fn train(
     };
     created.fulfil(Ok(Reply::Json(reply)));
     let mut order = CallQueue::<(Operation, Promise)>::new();
+    let mut lost_call = None;
     loop {
         while let Some((work, promise)) = order.pop() {
+            if let Some(number) = lost_call
+                && work.trains()
+            {
+                promise.fulfil(Err(lost_call_error(number)));
+                continue;
+            }
             let host = Arc::clone(&service);
             let made = compute(&service, move || {
                 let result = work.execute(&mut model, &host);
@@ -108,8 +115,11 @@ pub(crate) async fn train(
             Some(number) => match timeout(MISSING_CALL_TIMEOUT, inbox.recv()).await {
                 Ok(call) => call,
                 Err(_) => {
-                    tracing::warn!(model = %id, number, "a call never arrived; continuing with the later calls");
-                    order.skip_missing();
+                    tracing::warn!(model = %id, number, "a call never arrived");
+                    lost_call = Some(number);
+                    for (_, promise) in order.take_waiting() {
+                        promise.fulfil(Err(lost_call_error(number)));
+                    }
                     continue;
                 }
             },
@@ -125,6 +135,14 @@ pub(crate) async fn train(
     }
 }
 
+/// Later calls were meant for weights or gradients that the model doesn't have.
+fn lost_call_error(number: u64) -> HttpError {
+    HttpError::bad_request(format!(
+        "call {number} of this model never arrived, so this one wasn't executed. Save the weights with \
+         save_state, and continue with a new training client from that checkpoint"
+    ))
+}
+
 /// Acquires the training semaphore, then runs a long computation on a blocking thread.
 async fn compute<T: Send + 'static>(
     service: &Service,
@@ -137,6 +155,10 @@ async fn compute<T: Send + 'static>(
 }
 
 impl Operation {
+    fn trains(&self) -> bool {
+        matches!(self, Self::Pass { .. } | Self::Step(_))
+    }
+
     fn execute(
         self,
         (training, record): &mut (TrainingRun, StepJournal),

@@ -13,8 +13,12 @@ use axum::{
 use serde_json::{Value, json};
 use tina_base::threads;
 use tina_net::{
-    auth::{AuthPolicy, host_of},
-    http::{HttpError, guard, now, read_bodies, typed_response, write_errors},
+    auth::{
+        AuthPolicy,
+        Permission::{Operate, Public},
+        host_of,
+    },
+    http::{HttpError, Routes, guard, now, read_bodies, typed_response, write_errors},
     listener::{ListenOptions, Listener},
 };
 
@@ -26,13 +30,14 @@ use crate::{
     store::{SaveKind, TinkerPath, expiry},
 };
 
+const PREFIX: &str = "/api/v1";
 /// The size limit of a request body. The SDK sends chunks of 5 MB.
 const MAX_BODY: usize = 64 << 20;
 /// How often the server checks for idle sessions.
 const SESSION_CHECK: Duration = Duration::from_secs(60);
 
 type Api = State<Arc<Service>>;
-type Routes = Router<Arc<Service>>;
+type ServiceRoutes = Routes<Arc<Service>>;
 
 /// Serves the API until the process exits, and returns its URL. Clients must send `token`, prefixed
 /// with `tml-`, as their API key.
@@ -60,20 +65,20 @@ pub async fn serve(
 }
 
 fn router(service: Arc<Service>, admission: AuthPolicy) -> Router {
-    let open = Router::new()
-        .route("/healthz", show(|_| Ok(json!({"status": "ok"}))))
+    let open = Routes::default()
+        .route("/healthz", Public, show(|_| Ok(json!({"status": "ok"}))))
         // This route needs no token, because its URLs are signed.
-        .route("/download/{signature}/{*path}", get(download));
+        .route("/download/{signature}/{*path}", Public, get(download));
     let closed = sessions()
         .merge(models())
         .merge(samplers())
         .merge(checkpoints())
-        .route("/{*path}", any(unknown))
-        .method_not_allowed_fallback(unknown);
-    let at =
-        |routes: Routes| Router::new().nest("/api/v1", routes.with_state(Arc::clone(&service)));
-    let closed = read_bodies(at(closed), MAX_BODY);
-    let routes = guard(admission, at(open).fallback(not_found), closed);
+        .map(|handler| handler.fallback(unknown))
+        .route("/{*path}", Operate, any(unknown));
+    let closed = read_bodies(closed.with_state(Arc::clone(&service)), MAX_BODY);
+    let routes = open.with_state(service).merge(closed).with_prefix(PREFIX);
+
+    let routes = guard(admission, routes).fallback(not_found);
     write_errors(routes, |error| {
         // The SDK retries after a 5xx status, so internal errors are reported as 404.
         let is_final = error.status < 500;
@@ -85,52 +90,52 @@ fn router(service: Arc<Service>, admission: AuthPolicy) -> Router {
 
 // Formatting is disabled to keep each route on one line.
 #[rustfmt::skip]
-fn sessions() -> Routes {
-    Router::new()
-        .route("/client/config", call(|_, _| Ok(client_config())))
-        .route("/telemetry", call(|_, _| Ok(json!({"status": "accepted"}))))
-        .route("/get_server_capabilities", show(|api| Ok(api.capabilities())))
-        .route("/create_session", call(|api, _| Ok(api.create_session())))
-        .route("/session_heartbeat", call(|api, body| api.heartbeat(&field(body, "session_id")?)))
-        .route("/sessions/{id}/finish", post(finish_session))
-        .route("/retrieve_future", post(retrieve))
-        .route("/retrieve_futures", post(retrieve_ended))
-        .route("/cancel_future", call(|_, _| Ok(json!({}))))
+fn sessions() -> ServiceRoutes {
+    Routes::default()
+        .route("/client/config", Operate, call(|_, _| Ok(client_config())))
+        .route("/telemetry", Operate, call(|_, _| Ok(json!({"status": "accepted"}))))
+        .route("/get_server_capabilities", Operate, show(|api| Ok(api.capabilities())))
+        .route("/create_session", Operate, call(|api, _| Ok(api.create_session())))
+        .route("/session_heartbeat", Operate, call(|api, body| api.heartbeat(&field(body, "session_id")?)))
+        .route("/sessions/{id}/finish", Operate, post(finish_session))
+        .route("/retrieve_future", Operate, post(retrieve))
+        .route("/retrieve_futures", Operate, post(retrieve_ended))
+        .route("/cancel_future", Operate, call(|_, _| Ok(json!({}))))
 }
 
 #[rustfmt::skip]
-fn models() -> Routes {
-    Router::new()
-        .route("/create_model", call(|api, body| api.create_model(&read_whole(body)?)))
-        .route("/load_weights", call(|api, body| api.load_weights(body)))
-        .route("/get_info", call(|api, body| api.model_info(&field(body, "model_id")?)))
-        .route("/forward_backward", call(|api, body| api.forward_backward(body)))
-        .route("/optim_step", call(|api, body| api.optim_step(body)))
-        .route("/save_weights", call(|api, body| api.save(body, SaveKind::Training)))
-        .route("/save_weights_for_sampler", call(|api, body| api.save(body, SaveKind::Sampler)))
-        .route("/save_weights_external", call(|api, body| api.save(body, SaveKind::External)))
+fn models() -> ServiceRoutes {
+    Routes::default()
+        .route("/create_model", Operate, call(|api, body| api.create_model(&read_whole(body)?)))
+        .route("/load_weights", Operate, call(|api, body| api.load_weights(body)))
+        .route("/get_info", Operate, call(|api, body| api.model_info(&field(body, "model_id")?)))
+        .route("/forward_backward", Operate, call(|api, body| api.forward_backward(body)))
+        .route("/optim_step", Operate, call(|api, body| api.optim_step(body)))
+        .route("/save_weights", Operate, call(|api, body| api.save(body, SaveKind::Training)))
+        .route("/save_weights_for_sampler", Operate, call(|api, body| api.save(body, SaveKind::Sampler)))
+        .route("/save_weights_external", Operate, call(|api, body| api.save(body, SaveKind::External)))
 }
 
 #[rustfmt::skip]
-fn samplers() -> Routes {
-    Router::new()
-        .route("/create_sampling_session", call(|api, body| api.create_sampler(read_whole(body)?)))
-        .route("/join_sampling_session", call(|api, body| api.join(&field(body, "sampling_session_id")?)))
-        .route("/asample", call(|api, body| api.sample(read_whole(body)?)))
-        .route("/samplers/{id}", show_one(|api, id| api.sampler(id)))
+fn samplers() -> ServiceRoutes {
+    Routes::default()
+        .route("/create_sampling_session", Operate, call(|api, body| api.create_sampler(read_whole(body)?)))
+        .route("/join_sampling_session", Operate, call(|api, body| api.join(&field(body, "sampling_session_id")?)))
+        .route("/asample", Operate, call(|api, body| api.sample(read_whole(body)?)))
+        .route("/samplers/{id}", Operate, show_one(|api, id| api.sampler(id)))
 }
 
 #[rustfmt::skip]
-fn checkpoints() -> Routes {
-    Router::new()
-        .route("/checkpoints", show(|api| Ok(api.checkpoints())))
-        .route("/training_runs", show(|api| Ok(api.training_runs())))
-        .route("/training_runs/{run}", show_one(|api, run| api.training_run(run)))
-        .route("/training_runs/{run}/checkpoints", show_one(|api, run| Ok(api.checkpoints_of(run))))
-        .route("/training_runs/{run}/checkpoints/{kind}/{name}", delete(remove))
-        .route("/training_runs/{run}/checkpoints/{kind}/{name}/ttl", put(expire))
-        .route("/training_runs/{run}/checkpoints/{kind}/{name}/external_weights_urls", get(addresses))
-        .route("/weights_info", call(|api, body| api.weights_info(&field(body, "tinker_path")?.parse()?)))
+fn checkpoints() -> ServiceRoutes {
+    Routes::default()
+        .route("/checkpoints", Operate, show(|api| Ok(api.checkpoints())))
+        .route("/training_runs", Operate, show(|api| Ok(api.training_runs())))
+        .route("/training_runs/{run}", Operate, show_one(|api, run| api.training_run(run)))
+        .route("/training_runs/{run}/checkpoints", Operate, show_one(|api, run| Ok(api.checkpoints_of(run))))
+        .route("/training_runs/{run}/checkpoints/{kind}/{name}", Operate, delete(remove))
+        .route("/training_runs/{run}/checkpoints/{kind}/{name}/ttl", Operate, put(expire))
+        .route("/training_runs/{run}/checkpoints/{kind}/{name}/external_weights_urls", Operate, get(addresses))
+        .route("/weights_info", Operate, call(|api, body| api.weights_info(&field(body, "tinker_path")?.parse()?)))
 }
 
 type Json = Result<Value, HttpError>;
@@ -207,12 +212,13 @@ async fn download(State(api): Api, Path((signature, path)): Path<(String, String
 }
 
 async fn unknown(method: Method, uri: Uri) -> HttpError {
-    unsupported(&format!("{method} {}", uri.path().trim_start_matches('/')))
+    let route = uri.path().trim_start_matches(PREFIX);
+    unsupported(&format!("{method} {}", route.trim_start_matches('/')))
 }
 
 async fn not_found(uri: Uri) -> HttpError {
     let path = uri.path();
-    let problem = format!("there is no {path} on this server; the Tinker API is at /api/v1");
+    let problem = format!("there is no {path} on this server; the Tinker API is at {PREFIX}");
     HttpError::new(404, problem)
 }
 

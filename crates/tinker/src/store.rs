@@ -154,6 +154,7 @@ impl Checkpoints {
         // The path must be absolute, because the working directory may change before an engine
         // reads from it.
         let folder = std::path::absolute(folder)?;
+        tina_base::private_folder::create(&folder)?;
         remove_snapshots(&folder)?;
         for run in names(&folder) {
             let kinds = SaveKind::ALL.map(|kind| folder.join(&run).join(kind.folder()));

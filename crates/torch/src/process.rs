@@ -134,6 +134,7 @@ impl Process {
         let mut child = Command::new(tina_base::device::python())
             .args(["-c", include_str!("runner/bootstrap.py")])
             .envs(VARIABLES.into_iter().filter(is_unset))
+            .envs(tina_base::variables::for_child())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -10,7 +10,7 @@ use std::{
 use tina_base::atomic_file::replace_file;
 use tina_config::LearnerSection;
 use tina_net::{
-    auth::AuthGate,
+    auth::{AuthGate, Permission},
     listener::{ListenError, ListenOptions, Listener},
 };
 use tina_proto::v1::{RunSpec, ranks_server::RanksServer};
@@ -66,9 +66,11 @@ impl RankListener {
         let ranks = RankServer::new(spec.clone(), others, sender);
         let (server, admission) = listener.server();
         let service = RanksServer::new(ranks.clone()).max_decoding_message_size(MESSAGE_BYTES);
-        let router = server
-            .max_concurrent_streams(16)
-            .add_service(AuthGate::new(service, admission));
+        let router = server.max_concurrent_streams(16).add_service(AuthGate::new(
+            service,
+            admission,
+            &[("Join", Permission::Train)],
+        ));
         info!(address = %listener.address(), others, "listening for other ranks");
 
         let connected = ConnectedRanks {

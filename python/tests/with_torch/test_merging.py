@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 
+from tina_rl._binary import LostUpdateError
 from tina_rl._export import export_merged
 from tina_rl._torch_model import TorchModel
 
@@ -51,7 +52,7 @@ def update_a_plain_model(model, folder):
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("merge", [merge_and_unload, safe_merge, save_merged, update_a_plain_model])
-def test_a_small_update_is_kept_reproducibly(model, tmp_path, capsys, merge, dtype):
+def test_a_small_update_is_kept_reproducibly(model, tmp_path, merge, dtype):
     load(model).to(dtype).save_pretrained(tmp_path / "base")
     base = flat(load(tmp_path / "base"))
     trained = with_adapter(load(tmp_path / "base"), 0.05)
@@ -65,16 +66,20 @@ def test_a_small_update_is_kept_reproducibly(model, tmp_path, capsys, merge, dty
     assert {weight.dtype for weight in merged.parameters()} == {dtype}
     assert kept(merged) == pytest.approx(1, abs=0.1)
     assert torch.equal(flat(merged), flat(merge(trained, tmp_path)))
-    assert "too coarse" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("merge", [merge_and_unload, save_merged])
-def test_a_drowned_update_gets_a_warning(model, tmp_path, capsys, merge):
-    merge(with_adapter(load(model).bfloat16(), 2e-5), tmp_path)
-    assert "too coarse" in capsys.readouterr().err
+@pytest.mark.parametrize("merge", [safe_merge, save_merged])
+def test_a_drowned_update_is_refused_and_the_model_keeps_its_adapter(model, tmp_path, merge):
+    trained = with_adapter(load(model).bfloat16(), 2e-5)
+    before = flat(trained)
+    with pytest.raises(LostUpdateError, match="too coarse"):
+        merge(trained, tmp_path)
+    assert torch.equal(flat(trained), before)
+    assert not (tmp_path / "merged").exists()
+
+    merge(trained.float(), tmp_path)
 
 
-def test_the_warning_of_an_export_reaches_the_script(model, tmp_path, capsys):
+def test_the_warning_of_an_export_reaches_the_script(model, tmp_path):
     with_adapter(load(model), 10).save_pretrained(tmp_path / "adapter")
-    export_merged(tmp_path / "adapter", tmp_path / "merged", "--dtype", "bf16")
-    assert "Save it as 'f32'" in capsys.readouterr().err
+    assert "Save it as 'f32'" in export_merged(tmp_path / "adapter", tmp_path / "merged", "--dtype", "bf16")

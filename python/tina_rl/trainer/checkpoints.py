@@ -30,7 +30,7 @@ def new_run_dir(output_dir: Path) -> Path:
     runs = output_dir / RUNS
     runs.mkdir(parents=True, exist_ok=True)
     run_dir = runs / str(max(map(_number, _runs(output_dir)), default=0) + 1)
-    run_dir.mkdir()
+    run_dir.mkdir(mode=0o700)
     return run_dir
 
 

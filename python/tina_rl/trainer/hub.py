@@ -1,4 +1,4 @@
-"""Writes the model card, and uploads `output_dir` to the Hugging Face Hub."""
+"""Writes the model card, and uploads the model in `output_dir` to the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tina_rl._optional import required_import
+from tina_rl._hub import upload_model
 from tina_rl.config import TrainingArguments
-from tina_rl.trainer.checkpoints import RUNS
 
 
 def model_card(name: str, base_model: str, method: str, has_lora: bool, dataset: str | None, tags: list[str]) -> str:
@@ -30,17 +29,13 @@ def model_card(name: str, base_model: str, method: str, has_lora: bool, dataset:
 
 
 def upload(args: TrainingArguments, commit_message: str, token: str | None, revision: str | None) -> Any:
-    api = required_import("huggingface_hub", "push_to_hub").HfApi(token=token or args.hub_token)
-    name = args.hub_model_id or Path(args.output_dir).resolve().name
-    repository = api.create_repo(name, private=args.hub_private_repo is not False, exist_ok=True)
-    # The run folders have the tokenized dataset and all completions, which the user didn't ask to publish.
-    ignored = [f"{RUNS}/*", "_*"] + ([] if args.hub_strategy == "all_checkpoints" else ["checkpoint-*"])
-    # The prompts' hashes would let anyone test whether a text was in the training set.
-    ignored.append("*tina_provenance.json")
-    return api.upload_folder(
-        repo_id=repository.repo_id,
-        folder_path=args.output_dir,
+    folder = Path(args.output_dir)
+    return upload_model(
+        folder,
+        args.hub_model_id or folder.resolve().name,
+        token=token or args.hub_token,
+        private=args.hub_private_repo,
+        subfolders=folder.glob("checkpoint-*") if args.hub_strategy == "all_checkpoints" else (),
         commit_message=commit_message,
         revision=revision or args.hub_revision,
-        ignore_patterns=ignored,
     )

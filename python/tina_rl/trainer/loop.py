@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tina_rl._binary import UnsupportedError
+from tina_rl._binary import LostUpdateError, UnsupportedError
 from tina_rl._output import ProgressBar, notify
 from tina_rl._policy import ModelFiles
 from tina_rl._run import Event, Run
@@ -210,7 +210,11 @@ class TrainingLoop:
         checkpoint = checkpoints.create_checkpoint_dir(self._run_dir, state.global_step)
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(checkpoint)
-        trainer.save_model(checkpoint, _internal_call=True)
+        try:
+            trainer.save_model(checkpoint, _internal_call=True)
+        except LostUpdateError as error:
+            # The update grows with training, and a resume needs only the adapter.
+            notify(f"{checkpoint} has only the adapter: {error}")
         if not trainer.policy.has_lora:
             trainer.policy.save_adapter(checkpoint / checkpoints.MERGED_ADAPTER)
         state.save_to_json(checkpoint / checkpoints.STATE_FILE)
@@ -223,7 +227,7 @@ class TrainingLoop:
     def _push_in_progress(self) -> None:
         try:
             self._trainer.push_to_hub(f"Training in progress, step {self._trainer.state.global_step}")
-        except OSError as error:
+        except (OSError, LostUpdateError) as error:
             notify(f"warning: the checkpoint was not uploaded, and training continues: {error}")
 
     def _load_best(self) -> None:

@@ -6,21 +6,48 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from tina_rl._output import notify
+from tina_rl._binary import UnsupportedError
 from tina_rl._sft_data import IGNORE_INDEX
 
 _ROLES = {"human": "user", "input": "user", "gpt": "assistant", "output": "assistant"}
+# This maps the names of Unsloth's templates, without their punctuation, to the markers of their families' turns.
+_FAMILY_MARKERS = {
+    r"chatml|qwen25|qwen3(instruct)?": ("<|im_start|>", "<|im_end|>"),
+    r"qwen3thinking": ("<|im_start|>", "<think>"),
+    r"llama3[123]?": ("<|start_header_id|>", "<|eot_id|>"),
+    r"llama2?": ("[INST]", "<<SYS>>"),
+    r"mistral": ("[INST]", "[/INST]"),
+    r"gemma(2|3n?)?": ("<start_of_turn>",),
+    r"gemma4(thinking)?": ("<|turn>",),
+    r"phi35?": ("<|assistant|>", "<|end|>"),
+    r"phi4": ("<|im_start|>", "<|im_sep|>"),
+    r"gptoss": ("<|start|>", "<|channel|>"),
+}
 
 
 def get_chat_template(tokenizer: Any, chat_template: str | None = None) -> Any:
-    """Installs a Jinja template. A name selects one of Unsloth's copies of the models' own templates."""
+    """Installs a Jinja template. A name is accepted only if it is that of the model's own template."""
     if chat_template and "{" in chat_template:
         tokenizer.chat_template = chat_template
     elif not tokenizer.chat_template:
         raise ValueError("the tokenizer has no chat template, and Tina has none by name; pass the template's text")
-    elif chat_template:
-        notify(f"warning: the model's own chat template is used, because Tina has no template {chat_template!r}")
+    elif chat_template and not _is_of_family(str(tokenizer.chat_template), chat_template):
+        raise UnsupportedError(
+            f"the model's own chat template isn't {chat_template!r}, and Tina has no templates by name; pass the "
+            "template's text, or no name to keep the model's own"
+        )
     return tokenizer
+
+
+def _is_of_family(template: str, name: str) -> bool:
+    family = re.sub(r"[^a-z0-9]", "", name.lower())
+    # Phi-4 has the markers of ChatML too, but ends a turn's header otherwise.
+    if "<|im_sep|>" in template and family != "phi4":
+        return False
+    for names, markers in _FAMILY_MARKERS.items():
+        if re.fullmatch(names, family):
+            return all(marker in template for marker in markers)
+    return False
 
 
 def standardize_sharegpt(dataset: Any, tokenizer: Any = None) -> Any:

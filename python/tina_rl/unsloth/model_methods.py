@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from tina_rl._binary import UnsupportedError
+from tina_rl._binary import LostUpdateError, UnsupportedError
 from tina_rl._export import export_merged
-from tina_rl._optional import required_import
+from tina_rl._hub import upload_model
+from tina_rl._output import notify
 
 _GGUF_TYPES = {"q8_0": "q8_0", "fast_quantized": "q8_0", "f16": "f16", "bf16": "bf16", "f32": "f32"}
 _LOADED_ADAPTER = "lora_request"
@@ -88,8 +90,12 @@ def save_pretrained_merged(model: Any, folder: str, tokenizer: Any = None, save_
     (tokenizer or model.tina_tokenizer).save_pretrained(folder)
 
 
-def save_pretrained_gguf(model: Any, folder: str, tokenizer: Any = None, quantization_method: str = "q8_0") -> None:
-    if not isinstance(quantization_method, str) or quantization_method not in _GGUF_TYPES:
+def save_pretrained_gguf(
+    model: Any, folder: str, tokenizer: Any = None, quantization_method: str | None = None
+) -> None:
+    """The default is q8_0. A type that loses the adapter's update is written only if the script names it."""
+    method = quantization_method or "q8_0"
+    if not isinstance(method, str) or method not in _GGUF_TYPES:
         raise UnsupportedError(
             f"Tina doesn't support quantization_method={quantization_method!r}; use 'q8_0' or 'f16', and then "
             "llama.cpp's llama-quantize"
@@ -98,14 +104,22 @@ def save_pretrained_gguf(model: Any, folder: str, tokenizer: Any = None, quantiz
         raise UnsupportedError("save_pretrained_gguf needs a model with an adapter; use `tina export` on the run")
     from tina_rl._torch_model import TorchModel
 
-    dtype, torch_model = _GGUF_TYPES[quantization_method], TorchModel(model, None)
+    dtype, torch_model = _GGUF_TYPES[method], TorchModel(model, None)
     with tempfile.TemporaryDirectory() as temporary:
         base, adapter = Path(temporary) / "model", Path(temporary) / "adapter"
         torch_model.save_base(base)
         torch_model.save_adapter_for_tina(adapter)
         (tokenizer or model.tina_tokenizer).save_pretrained(base)
-        target = Path(folder) / f"model.{dtype.upper()}.gguf"
-        export_merged(adapter, target, "--model", base, "--dtype", dtype)
+        exported = Path(temporary) / "exported"
+        loss = export_merged(adapter, exported / f"model.{dtype.upper()}.gguf", "--model", base, "--dtype", dtype)
+        if loss and quantization_method is None:
+            raise LostUpdateError(f"{loss}, by passing that as quantization_method")
+        if loss:
+            notify(f"warning: {loss}")
+
+        Path(folder).mkdir(parents=True, exist_ok=True)
+        for file in exported.iterdir():
+            shutil.move(file, Path(folder) / file.name)
 
 
 def push_to_hub_merged(
@@ -116,11 +130,9 @@ def push_to_hub_merged(
     token: str | None = None,
     private: bool | None = None,
 ) -> None:
-    api = required_import("huggingface_hub", "push_to_hub_merged").HfApi(token=token or None)
     with tempfile.TemporaryDirectory() as folder:
         save_pretrained_merged(model, folder, tokenizer, save_method)
-        repository = api.create_repo(repo_id, private=private is not False, exist_ok=True)
-        api.upload_folder(repo_id=repository.repo_id, folder_path=folder)
+        upload_model(Path(folder), repo_id, token=token or None, private=private)
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ use tina_config::RunConfig;
 use tina_gpu_emulator::with_gpu_where;
 use tina_net::{
     adapters::chunks,
-    auth::{AuthGate, AuthPolicy, TokenCheck},
+    auth::{AuthGate, AuthPolicy, Permission, TokenCheck},
     gpu_link::{INTERFACE_VARIABLE, UNIQUE_ID_BYTES},
     platform,
 };
@@ -220,8 +220,13 @@ impl Stage {
             .add_service(AuthGate::new(
                 RolloutsServer::new(service.clone()),
                 admission.clone(),
+                &[("Work", Permission::Sample)],
             ))
-            .add_service(AuthGate::new(AdaptersServer::new(service), admission));
+            .add_service(AuthGate::new(
+                AdaptersServer::new(service),
+                admission,
+                &[("Fetch", Permission::FetchAdapters)],
+            ));
         platform::serve(
             server,
             platform::Socket::System(listener),

@@ -187,6 +187,7 @@ fn a_program_scores_a_file_like_its_training_set_and_never_sees_a_benchmark() {
         "data.task=answer",
         "data.question_field=prompt",
         "data.answer_field=reward_model.ground_truth",
+        "data.deduplicate=false",
         "eval.suites=['aime24', 'problems.jsonl']",
     ];
 

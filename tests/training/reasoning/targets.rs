@@ -38,14 +38,14 @@ fn resumed(model: Scripted, row: &Value, more: &str, options: &'static ReaderOpt
     );
     let config = load_config(&bench.path("run.toml"), &[]).unwrap();
     let renderer = PromptRenderer::new(&config, &mut text).unwrap();
-    let digest = Dataset::read(&config, &renderer, options, &|_| {})
+    let digest = Dataset::read(&config, &renderer, options, &Default::default(), &|_| {})
         .unwrap()
         .digest();
     let earlier = EarlierExamples {
         file: None,
         digest: Some(&digest),
     };
-    let data = examples::load(&config, &renderer, &|_| {}, earlier).unwrap();
+    let data = examples::load(&config, &renderer, &|_| {}, earlier, &Default::default()).unwrap();
 
     let schedule = sft_schedule(&config, &text, &data, &Default::default()).unwrap();
     let example = &schedule.steps[0][0];

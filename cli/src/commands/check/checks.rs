@@ -4,7 +4,9 @@ use std::path::Path;
 
 use tina_config::RunConfig;
 use tina_model::{ModelConfig, TextModel};
-use tina_prepare::{Fallbacks, Inspection, LocalDevices, Obstacles, PrepareError, model_error};
+use tina_prepare::{
+    Fallbacks, Inspection, LocalDevices, Obstacles, PrepareError, model_error, start_warnings,
+};
 use tina_scoring::{TestCheck, python::inspection::check_functions, readiness::check_rewards};
 
 use crate::{Failure, block_on, chain, commands::data::print_note, cpu_threads};
@@ -36,19 +38,14 @@ impl Checked {
         let mut warnings = check_reward_functions(&config)?;
         let ready = block_on(async { Ok(check_rewards(&config, file).await) })?;
         let is_ready = obstacles.tolerate(ready)?.is_some();
-        warnings.extend(setting_warnings(&config));
-        for warning in warnings {
-            eprintln!("warning: {warning}");
-        }
+        warnings.extend(machine_warnings(&config));
+        print_warnings(&warnings);
 
         let mut inspection = None;
         let mut fallbacks = Fallbacks::default();
         if let Some(model) = obstacles.tolerate(open_model(&config))? {
-            warn_of_format(&config, &model);
             let found = Inspection::new(&config, &model, &mut obstacles, print_note)?;
-            if let Some(warning) = &found.untrained_tokens_warning {
-                eprintln!("warning: {warning}");
-            }
+            print_warnings(&found.warnings);
             if is_ready {
                 check_tests(&found, &mut obstacles)?;
             }
@@ -56,6 +53,8 @@ impl Checked {
                 fallbacks = check_devices(&config, &model.config, &mut obstacles)?;
             }
             inspection = Some(found);
+        } else {
+            print_warnings(&start_warnings(&config, None));
         }
 
         let obstacles = Vec::from_iter(obstacles.errors().iter().map(|error| chain(error)));
@@ -78,12 +77,17 @@ fn check_reward_functions(config: &RunConfig) -> Result<Vec<String>, Failure> {
     Err(findings.errors.join("\n").into())
 }
 
-fn setting_warnings(config: &RunConfig) -> Vec<String> {
+/// `tina up` shows these when it starts its trackers and its threads.
+fn machine_warnings(config: &RunConfig) -> Vec<String> {
     let mut warnings = Vec::from_iter(tina_trackers::missing_tracker_warning(config));
     warnings.extend(cpu_threads::warnings(config));
-    warnings.extend(config.nccl_warning());
-    warnings.extend(config.kl_penalty_warning().map(str::to_owned));
     warnings
+}
+
+fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
 }
 
 fn open_model(config: &RunConfig) -> Result<TextModel, PrepareError> {
@@ -92,14 +96,6 @@ fn open_model(config: &RunConfig) -> Result<TextModel, PrepareError> {
     let extended = text.config.extend_context(config.model.longer_context());
     extended.map_err(model_error(config))?;
     Ok(text)
-}
-
-/// Warns of a chat template or reasoning format that doesn't fit the model.
-fn warn_of_format(config: &RunConfig, model: &TextModel) {
-    // A template that can't be read is reported when the dataset is loaded.
-    for warning in tina_data::model_fit_warnings(config, model).unwrap_or_default() {
-        eprintln!("warning: {warning}");
-    }
 }
 
 /// Runs the tests of a few examples, if a reward needs them.

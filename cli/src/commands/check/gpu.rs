@@ -34,7 +34,7 @@ pub(super) fn print_estimate(checked: &Checked, kind: GpuKind, args: &Args) -> R
     if args.json {
         let mut json = to_json(checked);
         json["estimate"] = serde_json::to_value(&estimate)?;
-        println!("{json}");
+        super::print_json(&json);
     } else {
         println!("{}", text::estimate(&estimate, &run));
     }

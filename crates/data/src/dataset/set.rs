@@ -1,15 +1,18 @@
 //! The tokenized dataset of a run.
 //!
 //! 1. The examples of every source are read, filtered and tokenized once, as [`PreparedPrompts`].
-//! 2. A held-out set is split off for evaluation. It never overlaps with the training set.
+//! 2. A held-out set is split off for evaluation. It never overlaps with the training set, nor with
+//!    what the adapter has been trained on before (`separation`).
 //! 3. [`Dataset::prompts_of_step`] selects each step's prompts from only the seed and the step.
 //!
 //! A run keeps the result of the first step (`stored`) for as long as its inputs stay the same
 //! (`preparation`).
 
 pub(crate) mod finder;
+mod held_out;
 mod measurable;
 pub(crate) mod preparation;
+pub(crate) mod separation;
 mod split;
 pub(crate) mod stored;
 mod suites;
@@ -35,7 +38,8 @@ use super::{
     sft_source::SftPrompts,
 };
 use crate::{
-    DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderOptions, SourceReport,
+    DataError, DataReport, Example, ProgressCallback, PromptFrame, PromptRenderer, ReaderOptions,
+    Separation, SourceReport,
     prompts::{
         packed::PackedPrompts,
         prepared::{PreparedPrompts, PromptIndex},
@@ -75,6 +79,10 @@ pub struct Dataset {
     mixture_history: MixtureHistory,
     balances_labels: bool,
     held_out: Vec<u32>,
+    separation: Arc<Separation>,
+    frame: PromptFrame,
+    /// The prompts that `separation` names.
+    overlap: Vec<u32>,
     /// The [`Prompt::source`] of the prompts that have one.
     sources: HashMap<u32, Arc<str>>,
     /// The held-out prompts for which [`Prompt::is_benchmark`] is true.
@@ -100,7 +108,14 @@ pub struct Dataset {
 impl Dataset {
     /// Loads and tokenizes the examples that the config specifies.
     pub fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Self, DataError> {
-        Self::read(config, renderer, &ReaderOptions::DEFAULT, &|_| {})
+        let separation = Separation::default();
+        Self::read(
+            config,
+            renderer,
+            &ReaderOptions::DEFAULT,
+            &separation,
+            &|_| {},
+        )
     }
 
     /// Loads the dataset with the given options, and reports progress through the callback `note`.
@@ -108,11 +123,13 @@ impl Dataset {
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
         options: &'static ReaderOptions,
+        separation: &Separation,
         note: &ProgressCallback<'_>,
     ) -> Result<Self, DataError> {
         let sources = Sources::from_config(config, options)?;
         let prepared = PreparedPrompts::read(config, &sources, renderer, note)?;
-        let data = Self::split(config, &sources.train, prepared)?;
+        let frame = renderer.frame(config);
+        let data = Self::split(config, &sources.train, prepared, separation, frame)?;
         check_reward_filters(config, &data)?;
         Ok(Self { options, ..data })
     }
@@ -446,6 +463,10 @@ impl Dataset {
     /// weights.
     pub fn train_len(&self) -> usize {
         self.train.iter().map(Vec::len).sum()
+    }
+
+    pub fn separation(&self) -> &Separation {
+        &self.separation
     }
 
     pub fn report(&self) -> &DataReport {

@@ -11,7 +11,7 @@ use std::{
 use tina_config::Repair;
 
 use super::text::{self, Text};
-use crate::{ReaderOptions, Repairs, repairs};
+use crate::{DataError, LegacyEncoding, ReaderOptions, Repairs, repairs};
 
 /// The state for reading dataset files: the options, and the warnings collected so far.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +42,9 @@ struct SuspectRows {
 impl FileReading {
     /// Decodes a file's text to UTF-8, and remembers if its encoding had to be guessed.
     pub(crate) fn decode(&self, input: impl Read + Send + 'static) -> io::Result<Text> {
+        if let Some(encoding) = self.repairs.encoding {
+            return text::decode(input, LegacyEncoding::Named(encoding), || {});
+        }
         let has_legacy_encoding = self.has_legacy_encoding.clone();
         let on_guess = move || has_legacy_encoding.store(true, Ordering::Relaxed);
         text::decode(input, self.options.legacy_encoding, on_guess)
@@ -101,13 +104,30 @@ impl FileReading {
     /// Returns one warning for each repair that the rows of all files so far may need.
     pub(crate) fn repair_warnings(&self) -> Vec<String> {
         let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
-        let warning = |rows: &SuspectRows| match rows.count {
-            1 => repairs::warning(rows.repair, &rows.first),
-            count => repairs::warning(
-                rows.repair,
-                &format!("{} (the first of {count})", rows.first),
-            ),
-        };
+        let warning = |rows: &SuspectRows| repairs::warning(rows.repair, &rows.place());
         suspects.iter().map(warning).collect()
+    }
+
+    /// Fails if a row so far has an escape that is probably a LaTeX command.
+    pub(crate) fn check_escapes(&self) -> Result<(), DataError> {
+        let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        match suspects
+            .iter()
+            .find(|rows| rows.repair == Repair::Backslashes)
+        {
+            Some(rows) if self.options.refuses_doubtful_escapes => {
+                Err(repairs::doubtful_escapes(&rows.place()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl SuspectRows {
+    fn place(&self) -> String {
+        match self.count {
+            1 => self.first.clone(),
+            count => format!("{} (the first of {count})", self.first),
+        }
     }
 }

@@ -43,6 +43,7 @@ impl RawRow {
                 text = escaped;
             }
         } else if options.lenient_json
+            && !how.repairs.has(Repair::JsonEscapes)
             && looks_like_latex(&text)
             && parse_as_written(&text, options).is_ok()
         {

@@ -6,7 +6,10 @@ use std::{
 };
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use encoding_rs::{
+    Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1250, WINDOWS_1251,
+    WINDOWS_1252, WINDOWS_1254,
+};
 
 use super::error::MalformedRow;
 use crate::options::LegacyEncoding;
@@ -36,7 +39,7 @@ pub fn utf8_noting(
     input: impl Read + Send + 'static,
     on_guess: impl FnOnce() + Send + 'static,
 ) -> Result<Text> {
-    decode(input, LegacyEncoding::Detected, on_guess)
+    decode(input, LegacyEncoding::Guessed, on_guess)
 }
 
 pub(crate) fn decode(
@@ -145,7 +148,7 @@ impl Converted {
             // A few letters say little about their encoding, so the guess also gets the text after them.
             let mut ahead = self.input.by_ref().take(BUFFER as u64);
             ahead.read_to_end(&mut block)?;
-            self.begin_decoding(&block);
+            self.begin_decoding(&block)?;
         }
         if let Some(decoder) = &mut self.decoder {
             return Ok(Some(convert(decoder, &block)?.into_bytes()));
@@ -155,24 +158,57 @@ impl Converted {
         Ok(Some(block))
     }
 
-    fn begin_decoding(&mut self, block: &[u8]) {
-        let encoding = if self.legacy == LegacyEncoding::Detected {
-            guess(block)
-        } else {
-            WINDOWS_1252
+    fn begin_decoding(&mut self, block: &[u8]) -> Result<()> {
+        let encoding = match self.legacy {
+            LegacyEncoding::Named(encoding) => encoding,
+            _ => guess(block),
         };
 
         // The detector also has a guess for binary files, and for encodings that it doesn't know.
         let is_unused = |c: char| c == '\0' || ('\u{80}'..'\u{a0}').contains(&c);
         let trial = convert(&mut encoding.new_decoder_without_bom_handling(), block);
         if !trial.is_ok_and(|text| !text.contains(is_unused)) {
-            return;
+            return Ok(());
         }
+        if self.legacy == LegacyEncoding::Detected && !is_telling(block) {
+            check_unambiguous(block)?;
+        }
+
         self.decoder = Some(encoding.new_decoder_without_bom_handling());
         if let Some(on_guess) = self.on_guess.take() {
             on_guess();
         }
+        Ok(())
     }
+}
+
+/// Fails if another common encoding reads a word of the text otherwise than Windows-1252 does.
+fn check_unambiguous(block: &[u8]) -> Result<()> {
+    let words = block.split(|byte| byte.is_ascii() && !byte.is_ascii_alphabetic());
+    for word in words.filter(|word| word.len() > 1 && !word.is_ascii()) {
+        let read = |encoding: &'static Encoding| encoding.decode_without_bom_handling(word).0;
+        // A word doesn't mix Cyrillic and Latin letters.
+        let others = if word.iter().any(u8::is_ascii) {
+            &[WINDOWS_1250, WINDOWS_1254][..]
+        } else {
+            &[WINDOWS_1251]
+        };
+
+        let western = read(WINDOWS_1252);
+        for other in others {
+            let reading = read(other);
+            if reading != western && reading.chars().all(char::is_alphabetic) {
+                let message = format!(
+                    "it isn't UTF-8, and has too few letters to tell its encoding: a word is \
+                     {western:?} in windows-1252, and {reading:?} in {}. Name the encoding in \
+                     data.encoding, or save the file as UTF-8",
+                    other.name()
+                );
+                return Err(Error::new(ErrorKind::InvalidData, message));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The detector reads a symbol as a letter if it can, such as `£` as the `Ł` of Windows-1250. So it gets
@@ -376,7 +412,7 @@ mod tests {
         let czech = encoding_rs::WINDOWS_1250.encode("Příliš žlutý kůň\n").0;
         let input = decode(
             Cursor::new(czech.into_owned()),
-            LegacyEncoding::Windows1252,
+            LegacyEncoding::WINDOWS_1252,
             || {},
         );
         assert_eq!(
@@ -412,5 +448,40 @@ mod tests {
             error.contains("0xe9") && error.contains("CSV UTF-8"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn a_dataset_with_few_letters_is_refused_only_if_a_word_has_two_readings() {
+        let read_as = |label: &str, text: &str, legacy| {
+            let bytes = Encoding::for_label(label.as_bytes())
+                .unwrap()
+                .encode(text)
+                .0;
+            std::io::read_to_string(decode(Cursor::new(bytes.into_owned()), legacy, || {})?)
+        };
+        for (label, text) in [
+            ("windows-1250", "Małgosia\n"),
+            ("windows-1250", "pięć\n"),
+            ("windows-1252", "el niño\n"),
+            ("windows-1254", "hava nasıl\n"),
+            ("windows-1251", "да\n"),
+            ("gbk", "是\n"),
+        ] {
+            let error = read_as(label, text, LegacyEncoding::Detected).unwrap_err();
+            assert!(error.to_string().contains("data.encoding"), "{error}");
+            let named = LegacyEncoding::Named(Encoding::for_label(label.as_bytes()).unwrap());
+            assert_eq!(read_as(label, text, named).unwrap(), text);
+        }
+        for text in [
+            "café\n",
+            "Müller\n",
+            "£5 or 6 €\n",
+            "It’s 20 °C\n",
+            "5 m²\n",
+            "“a”\n",
+        ] {
+            let read = read_as("windows-1252", text, LegacyEncoding::Detected);
+            assert_eq!(read.unwrap(), text);
+        }
     }
 }

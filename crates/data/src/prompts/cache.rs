@@ -16,11 +16,13 @@ use tina_base::{
 use tina_config::RunConfig;
 
 use super::prepared::PreparedPrompts;
-use crate::{DataError, PromptRenderer, sources::spec::Sources};
+use crate::{
+    DataError, PromptRenderer, conversion::row_reward::rewards_need_rows, sources::spec::Sources,
+};
 
 /// The cache format version, which is part of the cache key. Bump it when the conversion from rows
 /// to prompts or the file format changes.
-const VERSION: &str = "tina prompts 16\n";
+const VERSION: &str = "tina prompts 17\n";
 /// Maximum number of cache files. The oldest are deleted first.
 const MAX_CACHE_FILES: usize = 4;
 /// The minimum size of a dataset's files, in bytes, for its tokenized prompts to be cached.
@@ -76,7 +78,7 @@ impl CacheFile {
             ],
             data.task,
             data.bad_rows,
-            data.deduplicate,
+            [data.deduplicate, rewards_need_rows(config)],
             config.sft.all_turns,
             &data.chat_template_kwargs,
             &files,
@@ -119,9 +121,11 @@ impl CacheFile {
     fn try_write(&self, prepared: &PreparedPrompts) -> io::Result<()> {
         let folder = self.0.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
-        replace_file_with(&self.0, ReplaceOptions::default(), |file| {
-            write_with_checksum(file, prepared)
-        })?;
+        let options = ReplaceOptions {
+            private: true,
+            ..ReplaceOptions::default()
+        };
+        replace_file_with(&self.0, options, |file| write_with_checksum(file, prepared))?;
 
         let mut all: Vec<(SystemTime, PathBuf)> = fs::read_dir(folder)?
             .filter_map(|entry| {

@@ -6,7 +6,7 @@
 //! - `prompt_filter` deduplicates prompts and filters them by length, which gives the `prepared`
 //!   prompts. `near_duplicates` finds variants of held-out examples.
 //! - `packed` stores them compactly, `cache` keeps them on disk between commands, and
-//!   `stored_prompts` in a run's journal.
+//!   `stored_prompts` in a run's journal. `prompt_set` has only their hashes.
 
 pub(crate) mod cache;
 pub(crate) mod near_duplicates;
@@ -15,6 +15,7 @@ pub(crate) mod prepared;
 pub(crate) mod prompt;
 pub(crate) mod prompt_filter;
 pub(crate) mod prompt_frame;
+pub(crate) mod prompt_set;
 pub(crate) mod question_template;
 pub(crate) mod render;
 pub(crate) mod stored_prompts;

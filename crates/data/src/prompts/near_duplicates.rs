@@ -6,8 +6,6 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
-use tina_config::RunConfig;
-
 use crate::{Example, SourceReport};
 
 /// Hashes an example's conversation so that near-duplicates have the same hash.
@@ -25,7 +23,7 @@ pub(crate) fn key(example: &Example) -> u64 {
 
 /// Lowercases a text, and removes its spaces and the punctuation of sentences. Operators stay, and
 /// so does whatever separates two digits, because `1.5 + 2` and `15 - 2` are different questions.
-fn normalized_text(text: &str) -> String {
+pub(crate) fn normalized_text(text: &str) -> String {
     let mut kept = String::with_capacity(text.len());
     let mut separator = None;
     for letter in text.chars() {
@@ -49,31 +47,18 @@ fn normalized_text(text: &str) -> String {
 }
 
 /// Removes the near-duplicates of held-out prompts from each source's training prompts. `keys` has
-/// the [`key`] of every prompt. A config without a task only gets a warning, so that it still
-/// trains on the same examples as before.
+/// the [`key`] of every prompt.
 pub(crate) fn remove(
-    config: &RunConfig,
     keys: &[u64],
     held_out: &[u32],
     pools: &mut [Vec<u32>],
     reports: &mut [SourceReport],
 ) {
-    if !config.data.deduplicate {
-        return;
-    }
     let held_out: HashSet<u64> = held_out.iter().map(|at| keys[*at as usize]).collect();
-    let is_near = |at: &u32| held_out.contains(&keys[*at as usize]);
     for (pool, report) in pools.iter_mut().zip(reports) {
-        let count = pool.iter().filter(|at| is_near(at)).count();
-        if config.data.task.is_some() {
-            pool.retain(|at| !is_near(at));
-            report.near_held_out = count;
-        } else if count > 0 {
-            report.warnings.push(format!(
-                "{count} training examples differ from held-out ones only in case, spacing or punctuation, \
-                 which flatters the results; setting data.task leaves them out"
-            ));
-        }
+        let before = pool.len();
+        pool.retain(|at| !held_out.contains(&keys[*at as usize]));
+        report.near_held_out = before - pool.len();
     }
 }
 

@@ -151,6 +151,10 @@ impl PackedPrompts {
         self.ids.get(at as usize)
     }
 
+    pub(crate) fn text(&self, at: u32) -> String {
+        self.texts.get_shared(at as usize)
+    }
+
     pub(crate) fn tokens(&self, at: u32) -> Vec<u32> {
         let at = at as usize;
         let (begin, end) = self.heads.heads[at];

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     DataError, Example, ProgressCallback, Prompt, PromptRenderer, ReadProgress, SourceReport,
+    conversion::row_reward::rewards_need_rows,
     sources::{
         spec::{SourceSpec, Sources},
         stream::stream_examples,
@@ -59,6 +60,7 @@ impl PreparedPrompts {
         if let Some(spec) = &sources.sft {
             // RL may train on the prompts of SFT again, so these aren't duplicates.
             prompt_filter.prompts.clear();
+            prompt_filter.variants.clear();
             prompt_filter.questions.clear();
             sft = Some(prompt_filter.read(spec, 0)?);
         }
@@ -89,6 +91,16 @@ struct DedupKeys {
     prompt: TextHash,
     question: TextHash,
     answer: u64,
+    /// The hash of all that rewards read: the reference answer, and the row if they get it.
+    scored: u64,
+    near: u64,
+}
+
+/// The first example with some prompt.
+#[derive(Clone, Copy)]
+struct FirstExample {
+    answer: u64,
+    scored: u64,
     near: u64,
 }
 
@@ -104,12 +116,14 @@ struct PromptFilter<'a, 'm> {
     max_target_tokens: usize,
     /// Hashes of the prompts and questions in the held-out source.
     held_out: HashSet<TextHash>,
-    /// Maps each prompt's hash to the hash of the reference answer at the prompt's first
-    /// occurrence, to detect duplicates with conflicting answers.
-    prompts: HashMap<TextHash, u64>,
+    prompts: HashMap<TextHash, FirstExample>,
+    /// The later examples of a prompt that rewards score otherwise, by [`DedupKeys::scored`].
+    variants: HashSet<(TextHash, u64)>,
     /// Maps the hash of each question (the text before the prompt template is applied) to the
     /// source index and the reference answer's hash at its first occurrence.
     questions: HashMap<TextHash, (usize, u64)>,
+    /// Whether a reward gets an example's whole row.
+    scores_rows: bool,
     /// The token length of every rendered prompt.
     lengths: Vec<u32>,
     packed: PackedPrompts,
@@ -135,8 +149,10 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             deduplicate: config.data.deduplicate,
             bounds: config.data.min_prompt_tokens as usize..=longest,
             max_target_tokens: config.data.max_target_tokens as usize,
+            scores_rows: rewards_need_rows(config),
             held_out: HashSet::new(),
             prompts: HashMap::new(),
+            variants: HashSet::new(),
             questions: HashMap::new(),
             lengths: Vec::new(),
             packed: PackedPrompts::default(),
@@ -151,6 +167,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         Self {
             held_out: seen.collect(),
             prompts: HashMap::new(),
+            variants: HashSet::new(),
             questions: HashMap::new(),
             lengths: Vec::new(),
             ..self
@@ -217,9 +234,15 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
     ) -> Vec<(&'e Example, u64)> {
         // The prompt of a document is only its first word, which many documents share.
         let is_document = spec.format.task == Some(TaskName::Document);
-        let keys = examples
-            .par_iter()
-            .map(|example| DedupKeys::new(example, is_document));
+        let scores_rows = self.scores_rows;
+        let keys = examples.par_iter().map(|example| {
+            let scored_row = if scores_rows {
+                example.row.as_deref()
+            } else {
+                None
+            };
+            DedupKeys::new(example, is_document, scored_row)
+        });
         let keys: Vec<DedupKeys> = keys.collect();
         let mut distinct = Vec::with_capacity(examples.len());
         for (example, keys) in examples.iter().zip(&keys) {
@@ -229,10 +252,27 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             {
                 report.in_held_out += 1;
             } else if let Some(answer) = self.earlier_duplicate(keys, number) {
-                report.repeated += 1;
+                if spec.format.options.scored_variants && self.add_variant(keys) {
+                    distinct.push((example, keys.near));
+                } else {
+                    report.repeated += 1;
+                }
                 report.conflicting += usize::from(answer != keys.answer);
             } else {
-                self.prompts.insert(keys.prompt, keys.answer);
+                let DedupKeys {
+                    answer,
+                    scored,
+                    near,
+                    ..
+                } = *keys;
+                self.prompts.insert(
+                    keys.prompt,
+                    FirstExample {
+                        answer,
+                        scored,
+                        near,
+                    },
+                );
                 let first = (number, keys.answer);
                 self.questions.entry(keys.question).or_insert(first);
                 distinct.push((example, keys.near));
@@ -305,8 +345,16 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
     fn earlier_duplicate(&self, keys: &DedupKeys, number: usize) -> Option<u64> {
         let same = self.questions.get(&keys.question);
         let elsewhere = same.filter(|(source, _)| *source != number);
-        let here = self.prompts.get(&keys.prompt).copied();
+        let here = self.prompts.get(&keys.prompt).map(|first| first.answer);
         here.or(elsewhere.map(|(_, answer)| *answer))
+    }
+
+    /// Records an example whose prompt has occurred, and returns whether rewards tell it apart from the
+    /// earlier ones. It must be their near-duplicate, so that none is trained on if one is held out.
+    fn add_variant(&mut self, keys: &DedupKeys) -> bool {
+        let first = self.prompts.get(&keys.prompt);
+        first.is_some_and(|first| first.near == keys.near && first.scored != keys.scored)
+            && self.variants.insert((keys.prompt, keys.scored))
     }
 }
 
@@ -320,7 +368,7 @@ fn warn_if_prompted_for_markers(prompt: &Prompt, report: &mut SourceReport) {
 }
 
 impl DedupKeys {
-    fn new(example: &Example, is_document: bool) -> Self {
+    fn new(example: &Example, is_document: bool, scored_row: Option<&str>) -> Self {
         let key = |text: &str| {
             [0_u8, 1].map(|salt| {
                 let mut hasher = DefaultHasher::new();
@@ -336,6 +384,8 @@ impl DedupKeys {
         let question = key(&example.question);
         let mut answer = DefaultHasher::new();
         example.answer.text().hash(&mut answer);
+        let mut scored = answer.clone();
+        scored_row.hash(&mut scored);
         Self {
             prompt: if is_document || example.prompt == example.question {
                 question
@@ -344,6 +394,7 @@ impl DedupKeys {
             },
             question,
             answer: answer.finish(),
+            scored: scored.finish(),
             near: near_duplicates::key(example),
         }
     }

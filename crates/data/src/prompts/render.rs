@@ -20,7 +20,7 @@ use tina_reply::{ReasoningMode, ReplyFormat, ReplyStart, ThinkTags};
 use tina_reward::task::TaskName;
 
 use crate::{
-    DataError, Example, Prompt,
+    DataError, Example, Prompt, PromptFrame,
     conversion::{
         tools::{ToolChat, ToolList},
         traces::{EarlierReply, Traces, reasoning_of},
@@ -117,6 +117,10 @@ pub(crate) fn chat_template(
 }
 
 impl<'a> PromptRenderer<'a> {
+    pub fn frame(&self, config: &RunConfig) -> PromptFrame {
+        PromptFrame::new(config, self.model)
+    }
+
     /// Creates a renderer and installs the configured chat template in `model`. The template's
     /// end-of-turn token then also ends completions, and so does `sampling.end_token`.
     pub fn new(config: &RunConfig, model: &'a mut TextModel) -> Result<Self, DataError> {

@@ -60,13 +60,15 @@ pub struct SourceReport {
     /// Number of rows dropped as duplicates, because they repeat an earlier prompt of this source
     /// or a question from another source.
     pub repeated: usize,
-    /// Number of duplicates whose reference answer differs from that of the first occurrence.
+    /// Number of rows that repeat a prompt with another reference answer than its first one.
     pub conflicting: usize,
     /// Number of rows whose target was merged into that of an earlier row with the same input.
     pub merged: usize,
     /// Number of rows that differ from a held-out example only in case, spacing or punctuation,
     /// and were dropped for it.
     pub near_held_out: usize,
+    /// Number of rows dropped because a suite of `eval.suites` has their question.
+    pub in_suites: usize,
     /// Number of rows dropped by `data.max_target_tokens`.
     pub target_too_long: usize,
     /// Number of rows dropped because they also occur in `data.held_out_source`.
@@ -147,6 +149,7 @@ impl SourceReport {
                 "left out for their answer by data.answer",
             ),
             (self.in_held_out, "in data.held_out_source too"),
+            (self.in_suites, "in eval.suites too"),
             (self.too_long, &*too_long),
             (self.too_short, "too short (lower data.min_prompt_tokens)"),
             (
@@ -200,6 +203,7 @@ impl SourceReport {
                 sum(|r| r.near_held_out),
                 "left out as near-duplicates of held-out examples",
             ),
+            (sum(|r| r.in_suites), "left out as part of eval.suites"),
             (sum(|r| r.over_limit), "left out by data.limit"),
             (sum(|r| r.too_hard), "left out as too hard (data.pass_rate)"),
             (sum(|r| r.too_easy), "left out as too easy (data.pass_rate)"),

@@ -145,7 +145,7 @@ impl SourceSpec {
                 signature_from: data.signature_from.clone(),
                 tools: ToolReader::from_config(config)?,
                 options,
-                repairs: options.repairs(&data.repairs),
+                repairs: options.repairs(&data.repairs).with_encoding_of(data)?,
                 is_chat: data.chat,
                 needs_answer: needs_answers(config) || !options.optional_answers,
                 needs_answer_field: names_optional_answers(config, own),
@@ -222,12 +222,12 @@ pub(crate) fn distinct_names(specs: &[SourceSpec]) -> Vec<Arc<str>> {
 }
 
 /// Reads a dataset for evaluation in the same way as the config's own, but without its filters.
-pub fn read_for_evaluation(config: &RunConfig, source: &str) -> Result<Vec<Example>, DataError> {
-    let mut spec = SourceSpec::new(
-        config,
-        &ReaderOptions::DEFAULT,
-        &default_source_section(source),
-    )?;
+pub(crate) fn read_for_evaluation(
+    config: &RunConfig,
+    source: &str,
+    options: &'static ReaderOptions,
+) -> Result<Vec<Example>, DataError> {
+    let mut spec = SourceSpec::new(config, options, &default_source_section(source))?;
     spec.format.filter.clear();
     spec.format.is_held_out = true;
     // Even pure distillation can't measure a row without an answer.

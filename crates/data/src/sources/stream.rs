@@ -142,6 +142,7 @@ fn stream_rows(
             files.len() > 1 && !matches!(file, SourceFile::Labelled(_) | SourceFile::Paired(_));
         let prefix = needs_prefix.then(|| file.stem());
         reader.read_file(file, prefix.as_deref(), &how, bad_rows, take)?;
+        how.check_escapes()?;
     }
     reader.report.warnings.extend(how.repair_warnings());
     let labels = std::mem::take(&mut reader.labels);

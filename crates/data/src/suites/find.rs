@@ -86,6 +86,7 @@ impl<'a> SuiteFinder<'a> {
             None => wanted.to_owned(),
         };
         Ok(Suite {
+            accepts_doubts: false,
             name,
             source,
             style: builtin.map_or(self.file_style, |_| self.benchmark_style),

@@ -9,11 +9,12 @@ use tina_reward::task::TaskName;
 
 use super::{RowError, Suite, SuiteError};
 use crate::{
-    DataError, Example, Fields, PromptTemplate, ReaderOptions, Repairs, RowFormat, Source,
-    SourceFile,
+    DataError, Example, Fields, LegacyEncoding, PromptTemplate, ReaderOptions, Repairs, RowFormat,
+    Source, SourceFile,
     formats::reading::FileReading,
-    input_text, read_example, read_for_evaluation, rewards_need_rows,
+    input_text, read_example, rewards_need_rows,
     rows::{Row, field, text},
+    sources::spec::read_for_evaluation,
     sources::{columns::column_types, sample::first_rows_as, warnings::repair_warnings},
 };
 
@@ -71,14 +72,15 @@ pub(super) fn read(
 
     let mut rows = SuiteRows::default();
     if !suite.is_benchmark() && has_own_format(config) {
-        rows.examples = read_for_evaluation(config, source)?;
+        rows.examples = read_for_evaluation(config, source, options_for(suite))?;
         rows.examples.truncate(limit);
     } else {
         let files = source.parse::<Source>()?.files()?;
         let config = config_for_reading(suite, config);
         let reader = SuiteReader::new(&files, &config, suite)?;
-        let how = FileReading::new(&ReaderOptions::DEFAULT, reader.bare.repairs);
+        let how = FileReading::new(options_for(suite), reader.bare.repairs);
         rows.examples = reader.examples(&files, &how, limit)?;
+        how.check_escapes()?;
         rows.caveats.extend(how.repair_warnings());
         rows.caveats
             .extend(repair_warnings(&reader.format, &reader.sample));
@@ -93,6 +95,19 @@ pub(super) fn read(
         rows.caveats.push(MINERVA_CAVEAT.to_owned());
     }
     Ok(rows)
+}
+
+fn options_for(suite: &Suite) -> &'static ReaderOptions {
+    const ACCEPTING: ReaderOptions = ReaderOptions {
+        legacy_encoding: LegacyEncoding::Guessed,
+        refuses_doubtful_escapes: false,
+        ..ReaderOptions::DEFAULT
+    };
+    if suite.accepts_doubts {
+        &ACCEPTING
+    } else {
+        &ReaderOptions::DEFAULT
+    }
 }
 
 /// Whether the run's rows are more than a question and an answer, so that a test set must be like them.
@@ -150,8 +165,8 @@ impl<'a> SuiteReader<'a> {
         config: &'a RunConfig,
         suite: &'a Suite,
     ) -> Result<Self, DataError> {
-        let repairs = Repairs::from_list(&config.data.repairs);
-        let sample = first_rows_as(files, &ReaderOptions::DEFAULT, repairs)?;
+        let repairs = Repairs::from_list(&config.data.repairs).with_encoding_of(&config.data)?;
+        let sample = first_rows_as(files, options_for(suite), repairs)?;
         let fields = Fields::from_rows(&sample).with_labels(files);
         let of_calls = match suite.builtin {
             Some(_) => None,

@@ -107,6 +107,8 @@ pub struct LoadedSuite {
     pub prompts: Vec<Arc<Prompt>>,
     /// The digest of its prompts and reference answers.
     pub digest: String,
+    /// The number of its prompts that the adapter is, or has been, trained on.
+    pub trained: usize,
     pub caveats: Vec<String>,
 }
 

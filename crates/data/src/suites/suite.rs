@@ -27,6 +27,8 @@ pub struct Suite {
     pub style: PromptStyle,
     /// The built-in benchmark that the suite or its file is named after.
     pub(super) builtin: Option<&'static str>,
+    /// Whether doubtful escapes and encodings are read as they are, for a run that has begun that way.
+    pub(crate) accepts_doubts: bool,
 }
 
 impl Suite {

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tina_config::RunConfig;
 use tina_data::{
-    Dataset, Example, ProgressCallback, Prompt, PromptRenderer, ReaderOptions,
+    Example, ProgressCallback, Prompt, PromptRenderer,
     suites::{Suite, SuiteError},
 };
 use tina_model::TextModel;
 use tina_reward::ReferenceAnswer;
-use tina_run::open::Run;
+use tina_run::{examples, open::Run};
 
 use super::EvaluationOptions;
 use crate::EvalError;
@@ -184,7 +184,7 @@ fn read_held_out(
     let limit = options.limit.unwrap_or(usize::MAX);
     let mut prompts = match stored_run {
         Some(stored) => stored.held_out(renderer, note)?,
-        None => Dataset::read(config, renderer, &ReaderOptions::DEFAULT, note)?.held_out(limit),
+        None => examples::read_for_new_run(config, renderer, note)?.held_out(limit),
     };
     prompts.truncate(limit);
 
@@ -192,7 +192,7 @@ fn read_held_out(
     if options.keeps_examples {
         let data = match stored_run {
             Some(stored) => stored.dataset(renderer, note)?,
-            None => Dataset::read(config, renderer, &ReaderOptions::DEFAULT, note)?,
+            None => examples::read_for_new_run(config, renderer, note)?,
         };
         let references = data.train().map(|prompt| prompt.reference.clone());
         kept = Some(SuiteExamples {

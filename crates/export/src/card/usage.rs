@@ -150,9 +150,14 @@ impl ModelCard<'_> {
         } else {
             format!("llama-completion -m {name} -no-cnv -p {message}")
         };
+        let version = if self.needs_new_ollama {
+            " 0.30 or newer"
+        } else {
+            ""
+        };
         format!(
             "With llama.cpp:\n\n```sh\n{llama}\n```\n\n\
-             With Ollama:\n\n```sh\nollama create {stem} -f {stem}.Modelfile\nollama run {stem} {message}\n```"
+             With Ollama{version}:\n\n```sh\nollama create {stem} -f {stem}.Modelfile\nollama run {stem} {message}\n```"
         )
     }
 

@@ -48,7 +48,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
     fn new(place: impl ToString, message: impl ToString) -> Self {
-        let (place, message) = (place.to_string(), message.to_string());
+        let place = place.to_string();
+        // `HF_ENDPOINT` may have a password.
+        let message = tina_base::without_passwords(&message.to_string());
         Self { place, message }
     }
 

@@ -11,11 +11,14 @@ use std::{
     fs::File,
     io::{self, Read as _, Seek as _, SeekFrom},
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tina_base::without_passwords;
 use tracing::info;
 use ureq::SendBody;
 
@@ -37,6 +40,9 @@ const LINES: &str = "application/x-ndjson";
 /// The number of bytes from the start of each file that are sent to the Hub, which uses them to
 /// decide whether the file needs Git LFS.
 const SAMPLE: u64 = 512;
+/// How often a repository is created again while the Hub is busy, and the first pause before that.
+const MAX_CONFLICTS: u32 = 10;
+const CONFLICT_PAUSE: Duration = Duration::from_millis(200);
 
 /// Uploads files to the repository `ORG/NAME` in one commit, and returns the repository's URL. With
 /// `private`, a new repository is private, and an existing public one is refused. Without it, a new
@@ -96,7 +102,10 @@ fn upload_by(
     client.store(&mut local).map_err(explain)?;
     let commit = commit(&mut local, summary)?;
     client.commit_files(&commit).map_err(explain)?;
-    Ok(format!("{}/{}", client.endpoint, client.repo))
+    Ok(without_passwords(&format!(
+        "{}/{}",
+        client.endpoint, client.repo
+    )))
 }
 
 struct LocalFile {
@@ -178,11 +187,18 @@ impl Client {
             repo["visibility"] = "private".into();
         }
         let url = format!("{}/api/repos/create", self.endpoint);
-        let Err(error) = self.post::<Value>(&url, JSON, repo.to_string().as_bytes()) else {
-            return Ok(true);
+        let mut conflicts = 0;
+        let error = loop {
+            match self.post::<Value>(&url, JSON, repo.to_string().as_bytes()) {
+                Ok(_) => return Ok(true),
+                Err(error) if !is_conflicting_operation(&error) => break error,
+                Err(error) if conflicts == MAX_CONFLICTS => return Err(error),
+                Err(_) => conflicts += 1,
+            }
+            thread::sleep(CONFLICT_PAUSE * conflicts);
         };
         match error.status() {
-            // The repository exists, or somebody is creating it right now.
+            // The repository exists.
             Some(409) => Ok(false),
             // Creating a repository is forbidden for a token that is scoped to one repository, and
             // for an organisation without a subscription plan. Ignore the error if the repository
@@ -339,13 +355,41 @@ impl Client {
             }
             let response = request.send(body);
             let response = response.map_err(|error| RequestError::new(url, error))?;
-            check(url, &response)?;
-            let text = body_text(url, response)?;
+            let checked = check(url, &response);
+            let text = body_text(url, response);
+            checked
+                .map_err(|error| with_body_as_detail(error, text.as_deref().unwrap_or_default()))?;
+            let text = text?;
             let is_empty = text.trim().is_empty();
             let text = if is_empty { "null" } else { &text };
             serde_json::from_str(text).map_err(|error| RequestError::bad_response(url, error))
         })
     }
+}
+
+/// The Hub also answers 409 while it creates another repository of the same user. Only the message tells.
+fn is_conflicting_operation(error: &RequestError) -> bool {
+    let RequestError::Status {
+        status: 409,
+        detail,
+        ..
+    } = error
+    else {
+        return false;
+    };
+    detail.contains("another conflicting operation is in progress")
+}
+
+/// Takes the server's message from the body, if no header had it.
+fn with_body_as_detail(mut error: RequestError, body: &str) -> RequestError {
+    if let RequestError::Status { detail, .. } = &mut error
+        && detail.is_empty()
+        && let Ok(json) = serde_json::from_str::<Value>(body)
+        && let Some(message) = json["error"].as_str()
+    {
+        *detail = format!(": {message}");
+    }
+    error
 }
 
 #[cfg(test)]

@@ -319,4 +319,29 @@ pub mod tests {
             Err(ModelError::Tokenizer(_))
         ));
     }
+
+    #[test]
+    fn the_placeholders_of_a_padded_vocabulary_make_no_other_tokenizer() {
+        let tokenizer = |tokens: &[&str]| {
+            let vocabulary = GgufVocabulary {
+                pre: "gpt-2",
+                tokens,
+                kinds: &[],
+                merges: &[],
+                bos: None,
+                eos: None,
+            };
+            Tokenizer::from_gguf(&vocabulary).unwrap()
+        };
+        let plain = tokenizer(&["a", "b"]);
+        let padded = tokenizer(&["a", "b", "[PAD2]", "[PAD3]"]);
+
+        assert_ne!(plain.digest(), padded.digest());
+        assert!(
+            plain.matches_digest(&padded.digest(), 4) && padded.matches_digest(&plain.digest(), 4)
+        );
+        for other in [tokenizer(&["b", "a"]), tokenizer(&["a", "b", "c"])] {
+            assert!(!other.matches_digest(&plain.digest(), 4));
+        }
+    }
 }

@@ -27,8 +27,8 @@ use tonic::{
 };
 use webpki::EndEntityCert;
 
-use super::{Roles, TokenCheck, allowed_roles, local_user};
-use crate::{refusals::RefusalLog, run_id};
+use super::{Permission, Roles, TokenCheck, local_user};
+use crate::{platform, refusals::RefusalLog, run_id};
 
 /// The credentials that callers must present. If both a certificate and a token are required, a
 /// caller has only the roles that both of them grant.
@@ -86,11 +86,24 @@ impl AuthPolicy {
         self.requires_credentials() || is_local(request)
     }
 
-    /// Calls [`AuthPolicy::authorize`] with the token and the certificates of a request.
-    pub fn authorize_request<B>(&self, request: &Request<B>) -> Result<(), Status> {
-        if self.is_local_plaintext || !self.requires_credentials() {
+    /// Checks that the sender of a request has the permission that its method or route needs.
+    ///
+    /// # Errors
+    /// Returns Unauthenticated if the token or certificate is missing or invalid, and
+    /// PermissionDenied if the call needs another role.
+    pub(crate) fn authorize_request<B>(
+        &self,
+        request: &Request<B>,
+        permission: Permission,
+    ) -> Result<(), Status> {
+        if permission == Permission::Public {
+            return Ok(());
+        }
+        let is_anonymous = self.is_local_plaintext || !self.requires_credentials();
+        if is_anonymous && permission != Permission::Metrics {
             check_local_user(request)?;
         }
+
         let authorization = request.headers().get(AUTHORIZATION);
         let chain = request
             .extensions()
@@ -98,25 +111,22 @@ impl AuthPolicy {
             .and_then(TlsConnectInfo::peer_certs);
         self.authorize(
             request.uri().path(),
+            permission.roles(),
             authorization.map(|value| value.as_bytes()),
             chain.as_deref().map(Vec::as_slice),
         )
     }
 
-    /// Checks that a caller may make this call. `chain` is the caller's certificate chain, leaf
-    /// first.
-    ///
-    /// # Errors
-    /// Returns Unauthenticated if the token or certificate is missing or invalid, and
-    /// PermissionDenied if the call needs another role.
-    pub fn authorize(
+    /// `chain` is the caller's certificate chain, leaf first.
+    fn authorize(
         &self,
         path: &str,
+        demanded: Roles,
         authorization: Option<&[u8]>,
         chain: Option<&[CertificateDer<'_>]>,
     ) -> Result<(), Status> {
         if self.is_local_plaintext {
-            return authorize_local_plaintext(path);
+            return authorize_local_plaintext(demanded);
         }
         let mut roles = Roles::ALL;
         let own = chain.and_then(|chain| chain.first());
@@ -138,12 +148,6 @@ impl AuthPolicy {
             }
         }
         let by_token = self.tokens.roles(authorization)?;
-        let demanded = allowed_roles(path);
-        if demanded.is_empty() {
-            return Err(Status::permission_denied(format!(
-                "{path}: no role may call this method or route; check the path"
-            )));
-        }
         if !roles.and(by_token).and(demanded).is_empty() {
             return Ok(());
         }
@@ -162,8 +166,8 @@ impl AuthPolicy {
     }
 }
 
-fn authorize_local_plaintext(path: &str) -> Result<(), Status> {
-    if allowed_roles(path).has(Role::Reader) {
+fn authorize_local_plaintext(demanded: Roles) -> Result<(), Status> {
+    if demanded.has(Role::Reader) {
         return Ok(());
     }
     Err(Status::permission_denied(
@@ -172,16 +176,18 @@ fn authorize_local_plaintext(path: &str) -> Result<(), Status> {
     ))
 }
 
-/// Prometheus runs as a user of its own, and the metrics have no prompts or completions.
 fn check_local_user<B>(request: &Request<B>) -> Result<(), Status> {
     let ends = connection_of(request).and_then(|info| info.remote_addr.zip(info.local_addr));
-    if let Some((client, server)) = ends
-        && request.uri().path() != "/metrics"
-        && local_user::is_stranger(local_user::current(), client, server)
-    {
+    let is_owner = match ends {
+        Some((client, server)) => local_user::is_owner(local_user::current(), client, server),
+        // A simulated connection has no socket.
+        None => platform::is_simulated(),
+    };
+    if !is_owner {
         return Err(Status::permission_denied(
-            "without a token, this port serves only the user who opened it; that user can set \
-             TINA_TOKEN, and give you a token (docs/security.md)",
+            "without a token, this port serves only connections that the system attributes to the \
+             user who opened it; that user can set TINA_TOKEN, and give you a token \
+             (docs/security.md)",
         ));
     }
     Ok(())
@@ -231,24 +237,35 @@ pub fn certificate_roles(certificate: &CertificateDer<'_>) -> Roles {
 pub struct AuthGate<S> {
     inner: S,
     admission: AuthPolicy,
-    is_public: bool,
+    methods: &'static [(&'static str, Permission)],
 }
 
 impl<S> AuthGate<S> {
-    pub fn new(inner: S, admission: AuthPolicy) -> Self {
+    /// `methods` names the service's methods with their permissions. Nobody may call any other.
+    pub fn new(
+        inner: S,
+        admission: AuthPolicy,
+        methods: &'static [(&'static str, Permission)],
+    ) -> Self {
         Self {
             inner,
             admission,
-            is_public: false,
+            methods,
         }
     }
+}
 
-    /// Wraps a service that anyone who can connect may call.
-    pub fn public(inner: S, admission: AuthPolicy) -> Self {
-        Self {
-            is_public: true,
-            ..Self::new(inner, admission)
-        }
+impl<S: NamedService> AuthGate<S> {
+    fn authorize<B>(&self, request: &Request<B>) -> Result<(), Status> {
+        let path = request.uri().path();
+        let method = path.strip_prefix(&format!("/{}/", S::NAME));
+        let declared = self.methods.iter().find(|(name, _)| Some(*name) == method);
+        let Some((_, permission)) = declared else {
+            return Err(Status::permission_denied(format!(
+                "{path}: no role may call this method; check its name"
+            )));
+        };
+        self.admission.authorize_request(request, *permission)
     }
 }
 
@@ -258,7 +275,7 @@ impl<S: NamedService> NamedService for AuthGate<S> {
 
 impl<S, B> Service<Request<B>> for AuthGate<S>
 where
-    S: Service<Request<B>, Response = Response<Body>, Error = Infallible>,
+    S: NamedService + Service<Request<B>, Response = Response<Body>, Error = Infallible>,
 {
     type Response = Response<Body>;
     type Error = Infallible;
@@ -281,9 +298,7 @@ where
         {
             return Either::Right(ready(Ok(status.into_http())));
         }
-        if !self.is_public
-            && let Err(status) = self.admission.authorize_request(&request)
-        {
+        if let Err(status) = self.authorize(&request) {
             refusals.refused(peer, status.message());
             return Either::Right(ready(Ok(status.into_http())));
         }
@@ -297,14 +312,19 @@ mod tests {
 
     use super::{super::role_token, *};
 
-    const WORK: &str = "/tina.v1.Rollouts/Work";
-    const STATUS: &str = "/tina.v1.Status/GetStatus";
-    const PUBLISH: &str = "/tina.v1.Adapters/Publish";
+    const WORK: Permission = Permission::Sample;
+    const STATUS: Permission = Permission::Read;
+    const PUBLISH: Permission = Permission::Train;
 
-    fn call(admission: &AuthPolicy, path: &str, token: Option<&str>) -> Result<(), Code> {
+    fn call(admission: &AuthPolicy, needed: Permission, token: Option<&str>) -> Result<(), Code> {
         let header = token.map(|token| format!("Bearer {token}"));
         admission
-            .authorize(path, header.as_deref().map(str::as_bytes), None)
+            .authorize(
+                "/",
+                needed.roles(),
+                header.as_deref().map(str::as_bytes),
+                None,
+            )
             .map_err(|status| {
                 assert!(!status.message().contains("s3cret"), "{status}");
                 status.code()
@@ -314,17 +334,17 @@ mod tests {
     #[test]
     fn a_role_s_token_opens_what_is_for_the_role_and_the_secret_everything() {
         let admission = AuthPolicy::new(TokenCheck::new(Some("s3cret")), false);
-        for path in [WORK, STATUS, PUBLISH] {
-            assert_eq!(call(&admission, path, Some("s3cret")), Ok(()));
+        for needed in [WORK, STATUS, PUBLISH] {
+            assert_eq!(call(&admission, needed, Some("s3cret")), Ok(()));
             for wrong in [None, Some("s3cre"), Some("")] {
-                assert_eq!(call(&admission, path, wrong), Err(Code::Unauthenticated));
+                assert_eq!(call(&admission, needed, wrong), Err(Code::Unauthenticated));
             }
         }
         let reader = role_token("s3cret", Role::Reader);
         assert_eq!(call(&admission, STATUS, Some(&reader)), Ok(()));
-        for path in [WORK, PUBLISH, "/tina.v1.Control/Stop"] {
+        for needed in [WORK, PUBLISH, Permission::Operate] {
             assert_eq!(
-                call(&admission, path, Some(&reader)),
+                call(&admission, needed, Some(&reader)),
                 Err(Code::PermissionDenied)
             );
         }
@@ -334,9 +354,42 @@ mod tests {
             call(&admission, PUBLISH, Some(&worker)),
             Err(Code::PermissionDenied)
         );
-        assert_eq!(
-            call(&admission, "/tina.v1.Other/Do", Some("s3cret")),
-            Err(Code::PermissionDenied)
+    }
+
+    #[test]
+    fn a_method_without_a_permission_is_closed_even_to_the_secret() {
+        struct Example;
+        impl NamedService for Example {
+            const NAME: &'static str = "tina.v1.Example";
+        }
+
+        let admission = AuthPolicy::new(TokenCheck::new(Some("s3cret")), false);
+        let gate = AuthGate::new(Example, admission, &[("Get", Permission::Read)]);
+        let call = |path| {
+            let request = Request::post(path).header(AUTHORIZATION, "Bearer s3cret");
+            let outcome = gate.authorize(&request.body(()).unwrap());
+            outcome.map_err(|status| status.code())
+        };
+        assert_eq!(call("/tina.v1.Example/Get"), Ok(()));
+        for path in [
+            "/tina.v1.Example/Delete",
+            "/tina.v1.Example/Get/",
+            "/tina.v1.Other/Get",
+        ] {
+            assert_eq!(call(path), Err(Code::PermissionDenied), "{path}");
+        }
+    }
+
+    #[test]
+    fn without_credentials_a_caller_of_unknown_origin_gets_only_the_metrics() {
+        let admission = AuthPolicy::new(TokenCheck::new(None), false);
+        let request = Request::new(());
+        let refusal = admission.authorize_request(&request, Permission::Read);
+        assert_eq!(refusal.unwrap_err().code(), Code::PermissionDenied);
+        assert!(
+            admission
+                .authorize_request(&request, Permission::Metrics)
+                .is_ok()
         );
     }
 
@@ -356,7 +409,7 @@ mod tests {
         let junk = CertificateDer::from(vec![0x30, 0x03, 1, 2, 3]);
         assert!(certificate_roles(&junk).is_empty());
         let status = admission
-            .authorize(WORK, Some(b"Bearer s3cret"), Some(&[junk]))
+            .authorize("/", WORK.roles(), Some(b"Bearer s3cret"), Some(&[junk]))
             .unwrap_err();
         assert_eq!(status.code(), Code::PermissionDenied);
     }

@@ -9,8 +9,9 @@
 use std::{
     fs::File,
     io::{self, Read as _, Write as _},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
     os::fd::FromRawFd as _,
+    sync::LazyLock,
 };
 
 /// Root can read the run's folder anyway. It also owns the sockets of many port forwarders.
@@ -33,14 +34,25 @@ pub(super) fn current() -> u32 {
     unsafe { libc::geteuid() }
 }
 
-/// Returns whether the connection is known to come from another user than `owner` or root.
-pub(super) fn is_stranger(owner: u32, client: SocketAddr, server: SocketAddr) -> bool {
-    match find_socket(client, server) {
-        // A socket that has been closed is listed as root's, so its last request could be anyone's.
-        Ok(socket) => !socket.is_open || socket.user != owner && socket.user != ROOT,
-        // Other systems and some sandboxes don't tell, and under WSL the socket may be one of Windows.
-        Err(_) => false,
-    }
+/// Returns whether the connection is known to come from `owner` or root.
+pub(super) fn is_owner(owner: u32, client: SocketAddr, server: SocketAddr) -> bool {
+    // A socket that has been closed is listed as root's, so its last request could be anyone's.
+    find_socket(client, server)
+        .is_ok_and(|socket| socket.is_open && (socket.user == owner || socket.user == ROOT))
+}
+
+/// Returns whether this system tells who has opened a connection. macOS and some sandboxes don't.
+pub(super) fn is_supported() -> bool {
+    static IS_SUPPORTED: LazyLock<bool> =
+        LazyLock::new(|| recognizes_own_connection().unwrap_or(false));
+    *IS_SUPPORTED
+}
+
+fn recognizes_own_connection() -> io::Result<bool> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let server = listener.local_addr()?;
+    let stream = TcpStream::connect(server)?;
+    Ok(is_owner(current(), stream.local_addr()?, server))
 }
 
 struct ClientSocket {
@@ -106,8 +118,6 @@ fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream};
-
     use super::*;
 
     #[test]
@@ -119,12 +129,17 @@ mod tests {
         let (_accepted, client) = listener.accept().unwrap();
 
         assert_eq!(find_socket(client, server).unwrap().user, current());
-        assert!(!is_stranger(current(), client, server));
-        assert_eq!(
-            is_stranger(current() + 1, client, server),
-            current() != ROOT
-        );
+        assert!(is_supported());
+        assert!(is_owner(current(), client, server));
+        assert_eq!(is_owner(current() + 1, client, server), current() == ROOT);
         drop(stream);
-        assert!(is_stranger(current(), client, server));
+        assert!(!is_owner(current(), client, server));
+    }
+
+    #[test]
+    fn a_connection_that_the_system_does_not_know_is_nobody_s() {
+        let [client, server] = [1, 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        assert!(find_socket(client, server).is_err());
+        assert!(!is_owner(current(), client, server));
     }
 }

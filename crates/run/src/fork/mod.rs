@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tina_base::{atomic_file::move_into_place, digest::sha256};
 
 use crate::{
+    changes::Change,
     folder::{FolderError, JOURNAL_FILE},
     journal::{self, JournalReader, JournalWrite, RunHeader},
 };
@@ -109,8 +110,9 @@ pub struct ForkPoint {
     pub parent_id: String,
     /// The last step that was inherited from the parent.
     pub step: u64,
-    /// What the later steps do otherwise, such as `learner.lr: was 0.01, is 0.001`.
-    pub changes: Vec<String>,
+    /// What the later steps do otherwise.
+    #[serde(deserialize_with = "crate::upgrade::fork_changes::deserialize")]
+    pub changes: Vec<Change>,
 }
 
 impl fmt::Display for ForkPoint {
@@ -119,7 +121,8 @@ impl fmt::Display for ForkPoint {
         if self.changes.is_empty() {
             return write!(out, ", without changes");
         }
-        write!(out, " ({})", self.changes.join("; "))
+        let changes = Vec::from_iter(self.changes.iter().map(Change::to_string));
+        write!(out, " ({})", changes.join("; "))
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
     examples::{self, EarlierExamples},
     folder::EXAMPLES_FILE,
     journal::{JournalError, JournalReader, PromptRow},
-    open::{Run, RunError, origin::damaged},
+    open::{Origin, Run, RunError, origin::damaged},
 };
 
 impl Run {
@@ -25,7 +25,14 @@ impl Run {
             file: Some(&file),
             digest: digest.as_deref(),
         };
-        Ok(examples::load(&self.config, renderer, note, earlier)?)
+        let separation = Origin::separation(self.origin.as_ref());
+        Ok(examples::load(
+            &self.config,
+            renderer,
+            note,
+            earlier,
+            &separation,
+        )?)
     }
 
     /// Returns the examples that the run held out. If the user's settings select others, they come

@@ -18,7 +18,7 @@ mod config;
 mod context;
 mod held_out;
 mod hub_commits;
-mod origin;
+pub(crate) mod origin;
 pub mod overlap;
 mod reference;
 

@@ -6,7 +6,7 @@ use std::{fmt, path::Path, sync::Arc};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tina_config::RunConfig;
-use tina_data::{Dataset, prompts_to_json, read_chat_template};
+use tina_data::{Dataset, Separation, prompts_to_json, read_chat_template};
 use tina_model_files::{ChatTemplate, ModelSource, TemplateDialect, TextModel, hf_folder};
 use tina_reply::{ReplyFormat, Vocabulary};
 
@@ -40,6 +40,7 @@ pub struct Origin {
     pub rows_digest: String,
     /// What the adapter of `lora.init_from` was trained on. That adapter may be deleted later.
     pub initial_adapter: Option<Provenance>,
+    pub separation: Separation,
 }
 
 impl Origin {
@@ -55,6 +56,14 @@ impl Origin {
         match ChatTemplate::new(text, &self.special_tokens) {
             Ok(template) => ReplyFormat::derive(&template, Vocabulary::default()),
             Err(_) => ReplyFormat::default(),
+        }
+    }
+
+    /// Returns the separation of a stored run's examples, given the result of [`Self::read`].
+    pub fn separation(origin: Option<&Self>) -> Separation {
+        match origin {
+            Some(origin) => origin.separation.clone(),
+            None => upgrade::origin::unrecorded_separation(),
         }
     }
 
@@ -78,6 +87,17 @@ pub(crate) fn find_initial_adapter(
     match &config.lora.init_from {
         Some(folder) => Provenance::find(Path::new(folder)),
         None => Ok(None),
+    }
+}
+
+/// Returns what a new run knows about the adapter of `lora.init_from`.
+pub(crate) fn initial_provenance(
+    config: &RunConfig,
+) -> Result<Option<Provenance>, ProvenanceError> {
+    match find_initial_adapter(config) {
+        // A damaged run's error recommends starting a new one from its adapter.
+        Err(ProvenanceError::Journal(_)) => Ok(None),
+        found => found,
     }
 }
 
@@ -166,11 +186,7 @@ impl RunRecord {
     ) -> Result<Self, RunError> {
         let initial_adapter = match &earlier {
             Some(earlier) => earlier.initial_adapter.clone(),
-            None => match find_initial_adapter(config) {
-                // A damaged run's error recommends starting a new one from its adapter.
-                Err(ProvenanceError::Journal(_)) => None,
-                found => found?,
-            },
+            None => initial_provenance(config)?,
         };
         let origin = Origin {
             hub_commits,
@@ -184,6 +200,7 @@ impl RunRecord {
             fills_teacher_prompt: true,
             rows_digest: data.rows_digest(),
             initial_adapter,
+            separation: data.separation().clone(),
         };
         let earlier = earlier.map(|earlier| stop_tokens::correct(earlier, text));
         let mut base_model = text.clone();
@@ -261,18 +278,23 @@ impl RunRecord {
         )
     }
 
-    /// Returns a warning if a new run starts from an adapter that was trained with another tokenizer.
-    pub fn initial_tokenizer_warning(&self) -> Option<&'static str> {
-        let trained = self
-            .origin
-            .initial_adapter
-            .as_ref()?
-            .tokenizer_digest
-            .as_ref()?;
-        (self.earlier.is_none() && *trained != self.origin.tokenizer_digest).then_some(
-            "the adapter of lora.init_from was trained with another tokenizer than that of model.source, \
-             so what it has learned may be lost",
-        )
+    /// Fails if a new run starts from an adapter that was trained with another tokenizer.
+    pub fn check_initial_tokenizer(&self, text: &TextModel) -> Result<(), RunError> {
+        let initial = self.origin.initial_adapter.as_ref();
+        let trained = initial.and_then(|initial| initial.tokenizer_digest.as_ref());
+        let is_same = |digest: &String| {
+            text.tokenizer
+                .matches_digest(digest, text.config.vocab_size)
+        };
+        if self.earlier.is_some() || trained.is_none_or(is_same) {
+            return Ok(());
+        }
+        Err(RunError::Other(
+            "lora.init_from: the adapter was trained with another tokenizer than that of model.source, so \
+             its token ids would mean other text. Set model.source to the model that it was trained on, \
+             which its adapter_config.json names, or remove lora.init_from"
+                .to_owned(),
+        ))
     }
 
     /// Returns the warnings about a prompt format that doesn't fit the model or the initial adapter.

@@ -1,22 +1,19 @@
 //! What an adapter was trained on: its run, its base model and its prompts. The record is a file in
 //! the adapter's folder, so it stays with a copy.
 //!
-//! `prompt_set` has the prompts' hashes, and `history` collects them during a run.
+//! `history` collects the prompts' hashes during a run.
 
 mod history;
-mod prompt_set;
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 
 use serde::{Deserialize, Serialize};
 use tina_base::digest::{Digest, hex, sha256};
 use tina_config::RunConfig;
+pub use tina_data::{PromptHash, PromptSet};
 use tina_model_files::{ADAPTER_WEIGHTS, LongerContext};
 
-pub use self::{
-    history::TrainingHistory,
-    prompt_set::{PromptHash, PromptSet},
-};
+pub use self::history::TrainingHistory;
 use crate::{journal::JournalError, upgrade};
 
 pub const PROVENANCE_FILE: &str = "tina_provenance.json";

@@ -5,6 +5,7 @@ use std::{io, mem, path::Path};
 use tina_config::RunConfig;
 use tina_data::{
     DataError, Dataset, ExamplesFile, Preparation, ProgressCallback, PromptRenderer, ReaderOptions,
+    Separation,
 };
 
 use super::{
@@ -54,8 +55,9 @@ pub(crate) fn read_as_begun(
     note: &ProgressCallback<'_>,
     earlier: EarlierExamples<'_>,
     options: &'static ReaderOptions,
+    separation: &Separation,
 ) -> Result<Dataset, DataError> {
-    let read = |options| Dataset::read(config, renderer, options, note);
+    let read = |options| Dataset::read(config, renderer, options, separation, note);
     let first = read(options);
     let Some(digest) = earlier.digest else {
         return first;
@@ -66,17 +68,22 @@ pub(crate) fn read_as_begun(
         // A run without a copy is older than column types, which its digest doesn't cover.
         let has_no_copy = earlier.file.is_some_and(|path| !path.exists());
         if has_no_copy && options.column_types {
-            return read_as_begun(config, renderer, note, earlier, &RELEASE_ECF63490);
+            return read_as_begun(
+                config,
+                renderer,
+                note,
+                earlier,
+                &RELEASE_ECF63490,
+                separation,
+            );
         }
         return first;
     }
 
-    // The earlier rules repair everything, and so would override the repairs that a fork chooses.
-    if !config.data.repairs.is_empty() {
-        return first;
-    }
-    RELEASES
-        .into_iter()
+    // The oldest rules repair everything, and so would override the repairs that a fork chooses.
+    let releases = RELEASES.into_iter();
+    releases
+        .filter(|release| release.verbatim || config.data.repairs.is_empty())
         .flat_map(read)
         .find(is_same)
         .map_or(first, Ok)

@@ -8,6 +8,7 @@
 //! - `config` upgrades configs and fingerprints, with the keys of `names` and the reward of `test_script`.
 //!   `settings` upgrades their history, and `choices` infers who chose each setting.
 //! - `readers` has the rules by which each release read datasets, and `examples` finds those of a run.
+//! - `fork_changes` reads what a fork has changed from the sentences that were stored.
 //! - `teacher_prompts` has the rule by which earlier releases gave a teacher its system message.
 //! - `origin`, `stop_tokens`, `held_out`, `provenance` and `working_folder` supply or correct the records
 //!   of these names.
@@ -16,6 +17,7 @@ pub(crate) mod batch;
 mod choices;
 pub(crate) mod config;
 pub(crate) mod examples;
+pub(crate) mod fork_changes;
 pub(crate) mod held_out;
 pub(crate) mod names;
 pub(crate) mod origin;

@@ -2,12 +2,21 @@
 //! recorded none at all.
 
 use serde_json::{Map, Value, json};
+use tina_data::Separation;
 use tina_model_files::TemplateDialect;
 
 use crate::open::Origin;
 
 /// The dialect of the releases up to 0.3.0, which recorded none.
 pub(crate) const UNRECORDED_DIALECT: TemplateDialect = TemplateDialect::Minijinja;
+
+/// The releases up to 9b881cc1 held out any example, and trained on the prompts of suites.
+pub(crate) fn unrecorded_separation() -> Separation {
+    Separation {
+        keeps_near_duplicates: true,
+        ..Separation::default()
+    }
+}
 
 pub(crate) fn parse(json: &str) -> serde_json::Result<Origin> {
     let mut origin: Map<String, Value> = serde_json::from_str(json)?;
@@ -19,6 +28,9 @@ pub(crate) fn parse(json: &str) -> serde_json::Result<Origin> {
     }
     origin.entry("model_config").or_insert(json!({}));
     origin.entry("fills_teacher_prompt").or_insert(false.into());
+    origin
+        .entry("separation")
+        .or_insert(json!(unrecorded_separation()));
     if let Some(provenance) = origin.get_mut("initial_adapter") {
         super::provenance::complete(provenance);
     }

@@ -9,6 +9,16 @@ use serde_json::Value;
 use tina_data::{ChoiceLayouts, LegacyEncoding, ReaderOptions};
 use tina_reply::calls::{self, ToolCalls};
 
+const RELEASE_9B881CC1: ReaderOptions = ReaderOptions {
+    // Its runs have stored this name.
+    name: "typed",
+    legacy_encoding: LegacyEncoding::Guessed,
+    scored_variants: false,
+    refuses_doubtful_escapes: false,
+    column_fallbacks: with_fewer_guesses,
+    ..ReaderOptions::DEFAULT
+};
+
 pub(super) const RELEASE_ECF63490: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "lossless",
@@ -16,13 +26,13 @@ pub(super) const RELEASE_ECF63490: ReaderOptions = ReaderOptions {
     column_types: false,
     bare_prompts_in_groups: false,
     column_fallbacks: earlier_column_readers,
-    ..ReaderOptions::DEFAULT
+    ..RELEASE_9B881CC1
 };
 
 const RELEASE_5ABD0F2F: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "verbatim",
-    legacy_encoding: LegacyEncoding::Windows1252,
+    legacy_encoding: LegacyEncoding::WINDOWS_1252,
     padded_numbers: false,
     all_csv_columns: false,
     ..RELEASE_ECF63490
@@ -95,7 +105,8 @@ const RELEASE_B4F79BC: ReaderOptions = ReaderOptions {
 };
 
 /// The newest comes first.
-pub(super) static RELEASES: [&ReaderOptions; 10] = [
+pub(super) static RELEASES: [&ReaderOptions; 11] = [
+    &RELEASE_9B881CC1,
     &RELEASE_ECF63490,
     &RELEASE_5ABD0F2F,
     &RELEASE_F375C287,
@@ -114,6 +125,24 @@ pub fn options_named(name: &str) -> &'static ReaderOptions {
     releases
         .find(|options| options.name == name)
         .unwrap_or_default()
+}
+
+/// These are the default's fallbacks, which would otherwise bring today's other rules along.
+fn with_fewer_guesses(_: &ReaderOptions) -> &'static [&'static ReaderOptions] {
+    const WITH_HEADER: ReaderOptions = ReaderOptions {
+        headerless_tables: false,
+        ..RELEASE_9B881CC1
+    };
+    const HEADER_FIRST: ReaderOptions = ReaderOptions {
+        table_preambles: false,
+        csv_group_headings: false,
+        ..WITH_HEADER
+    };
+    const PLAIN_TABLE: ReaderOptions = ReaderOptions {
+        more_table_layouts: false,
+        ..HEADER_FIRST
+    };
+    &[&WITH_HEADER, &HEADER_FIRST, &PLAIN_TABLE]
 }
 
 /// Returns the releases before that of `options` that may find other columns in a file. Up to 5abd0f2f, a

@@ -4,10 +4,11 @@
 
 use std::{
     fs::{self, DirBuilder},
+    hash::{BuildHasher as _, RandomState},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::SystemTime,
 };
 
@@ -91,8 +92,9 @@ impl ProgramSnapshot {
                 if error.kind() != io::ErrorKind::NotFound {
                     tracing::warn!(
                         "{interpreter} can't list the modules that the programs import ({error}), so \
-                         edits to those go unnoticed"
+                         they count as edited at each start, and no stored score is reused"
                     );
+                    snapshot.mark_as_unknown(entries);
                 }
                 Vec::new()
             });
@@ -110,6 +112,16 @@ impl ProgramSnapshot {
             .insert(file.entry.clone(), file.digest.clone());
         if is_code(&file.path) {
             self.code.push(file);
+        }
+    }
+
+    /// Gives the programs a digest that no other process computes, because any module may have changed.
+    fn mark_as_unknown(&mut self, entries: &[EntryPoint]) {
+        static OWN: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0));
+        for entry in entries {
+            let name = ProgramIdentity::entry_name(&file_name(Path::new(&entry.path)), &entry.key);
+            self.identity
+                .set_program_digest(&name, &format!("{:x}", *OWN));
         }
     }
 

@@ -1,11 +1,17 @@
 """Starts the runner. The first line of standard input has the sources of its modules, as JSON."""
 
+import ctypes
 import json
 import linecache
 import os
 import sys
 import types
 
+PR_SET_DUMPABLE = 4
+
+# The policy's commands could otherwise read the user's keys in this process's variables.
+if "TINA_HIDE_VARIABLES" in os.environ and sys.platform == "linux":
+    ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0)
 # With `-c`, Python would import the user's files from the working directory in place of packages.
 sys.path[:] = [folder for folder in sys.path if folder]
 # Libraries print to standard output, which must carry nothing but replies.

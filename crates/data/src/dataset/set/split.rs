@@ -1,15 +1,15 @@
 //! Divides the prompts of a run into the held-out set, the SFT set and the training pools.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     sync::Arc,
 };
 
 use tina_config::RunConfig;
 
-use super::{Dataset, measurable::Measurable};
+use super::{Dataset, held_out::Candidates, measurable::Measurable, separation::Overlap};
 use crate::{
-    DataError, DataReport, SourceReport,
+    DataError, DataReport, PromptFrame, Separation, SourceReport,
     dataset::{
         batch_sizes::BatchSizes, epochs::order_by, mixture::Mixture, sft_source::SftPrompts,
     },
@@ -23,6 +23,8 @@ impl Dataset {
         config: &RunConfig,
         specs: &[SourceSpec],
         prepared: PreparedPrompts,
+        separation: &Separation,
+        frame: PromptFrame,
     ) -> Result<Self, DataError> {
         let PreparedPrompts { packed, index } = prepared;
         let unsplit = Arc::new(index.clone());
@@ -39,31 +41,27 @@ impl Dataset {
 
         let sources = name_sources(&pools, specs);
         check_usable(config, specs, &pools, &report)?;
-        let measurable = Measurable::new(config, &packed);
-        let held_out = if let Some(mut source) = index.held_out {
-            measurable.restrict_source(&mut source.prompts)?;
-            let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
-            report.held_out_source = Some(own);
-            prompts
-        } else {
-            let wanted = measurable.held_out_count(&pools)?;
-            if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
-                return Err(all_held_out(config, &pools, &report));
-            }
-            let seed = config.held_out_seed();
-            hold_out(&mut pools, &measurable, wanted, seed, &mut report.sources)
+        let near_keys = &index.near_keys;
+        let overlap = Overlap::find(config, separation, &frame, &packed, near_keys);
+        let candidates = Candidates {
+            config,
+            measurable: Measurable::new(config, &packed),
+            overlap: &overlap,
+        };
+        let held_out = match index.held_out {
+            Some(source) => candidates.take_from_source(source, &mut report)?,
+            None => candidates.take_from_pools(&mut pools, &mut report)?,
         };
 
-        let near_keys = &index.near_keys;
-        near_duplicates::remove(
-            config,
-            near_keys,
-            &held_out,
-            &mut pools,
-            &mut report.sources,
-        );
+        if separation.drops_near_duplicates(config) {
+            near_duplicates::remove(near_keys, &held_out, &mut pools, &mut report.sources);
+        }
+        for (pool, report) in pools.iter_mut().zip(&mut report.sources) {
+            report.in_suites = overlap.remove_suites(pool);
+        }
         let mut sft = SftPrompts::default();
         if let Some(mut source) = index.sft {
+            source.report.in_suites = overlap.remove_suites(&mut source.prompts);
             sft = SftPrompts::new(config, &mut source, near_keys, &held_out)?;
             report.sft_source = Some(source.report);
         }
@@ -77,6 +75,9 @@ impl Dataset {
             train: pools,
             mixture,
             held_out,
+            separation: Arc::new(separation.clone()),
+            frame,
+            overlap: overlap.prompts,
             sources,
             sft,
             report,
@@ -118,31 +119,6 @@ fn check_usable(
     Ok(())
 }
 
-/// Returns the error for a dataset that has no more examples than `data.held_out`.
-fn all_held_out(config: &RunConfig, pools: &[Vec<u32>], report: &DataReport) -> DataError {
-    let usable: usize = pools.iter().map(Vec::len).sum();
-    let rows: usize = report.sources.iter().map(|source| source.rows).sum();
-    let wanted = config.data.held_out;
-    let sources: Vec<String> = report
-        .sources
-        .iter()
-        .map(|source| source.losses(config))
-        .collect();
-    let sources = sources.join(". ");
-
-    // If the rows would have been enough, what dropped them is the cause.
-    DataError::Other(if rows > wanted {
-        format!(
-            "nothing is left to train on: {sources}. That leaves {usable}, too few to hold out {wanted}"
-        )
-    } else {
-        format!(
-            "nothing is left to train on: {sources}; data.held_out keeps {wanted} examples for evaluation, so \
-             set it below {usable}"
-        )
-    })
-}
-
 /// Turns `pools`, which has one list per source, into the lists that training samples from. Returns
 /// the mixture that chooses among them, if it has to.
 fn regroup(
@@ -164,26 +140,6 @@ fn regroup(
         *pools = vec![pools.concat()];
     }
     weighted
-}
-
-/// Selects up to `data.held_out` prompts from a separate held-out source, and updates the source's
-/// report.
-fn held_out_of(
-    config: &RunConfig,
-    prompts: Vec<u32>,
-    mut report: SourceReport,
-) -> Result<(Vec<u32>, SourceReport), DataError> {
-    if prompts.is_empty() && config.data.held_out > 0 {
-        return Err(DataError::Other(format!(
-            "data.held_out_source: the dataset has no usable examples ({})",
-            report.losses(config)
-        )));
-    }
-    let wanted = config.data.held_out.min(prompts.len());
-    let order = order_by("held out", config.held_out_seed(), 0, prompts.len());
-    let chosen = order[..wanted].iter().map(|&at| prompts[at]);
-    report.held_out = wanted;
-    Ok((chosen.collect(), report))
 }
 
 /// Reduces `pool`, the prompts of the source with index `at`, to `limit` prompts. This keeps a
@@ -230,35 +186,6 @@ fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixtu
         report.share = Some(weight / sum);
     }
     Some(Mixture::new(&weights))
-}
-
-/// Removes `wanted` uniformly sampled prompts from the lists of training prompts, and returns them
-/// as the held-out set.
-fn hold_out(
-    pools: &mut [Vec<u32>],
-    measurable: &Measurable<'_>,
-    wanted: usize,
-    seed: u64,
-    reports: &mut [SourceReport],
-) -> Vec<u32> {
-    let all: Vec<(usize, u32)> = pools
-        .iter()
-        .enumerate()
-        .flat_map(|(pool, prompts)| prompts.iter().map(move |prompt| (pool, *prompt)))
-        .filter(|(_, prompt)| measurable.contains(*prompt))
-        .collect();
-    let order = order_by("held out", seed, 0, all.len());
-    let mut held_out = Vec::with_capacity(wanted);
-    for &at in &order[..wanted] {
-        let (pool, prompt) = all[at];
-        reports[pool].held_out += 1;
-        held_out.push(prompt);
-    }
-    let drawn: HashSet<&u32> = held_out.iter().collect();
-    for pool in pools {
-        pool.retain(|prompt| !drawn.contains(prompt));
-    }
-    held_out
 }
 
 /// Maps each prompt to the name of its source, if there are several.

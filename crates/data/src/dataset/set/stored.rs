@@ -20,7 +20,7 @@ use tina_config::RunConfig;
 
 use super::{Dataset, check_reward_filters, preparation::Preparation};
 use crate::{
-    DataError, ReaderOptions,
+    DataError, PromptRenderer, ReaderOptions, Separation,
     prompts::{
         packed::PackedPrompts,
         prepared::{PreparedPrompts, PromptIndex},
@@ -152,7 +152,9 @@ impl StoredExamples {
     pub fn split(
         mut self,
         config: &RunConfig,
+        renderer: &PromptRenderer<'_>,
         options: &'static ReaderOptions,
+        separation: &Separation,
     ) -> Result<Option<Dataset>, DataError> {
         let sources = Sources::from_config(config, &ReaderOptions::DEFAULT)?;
         let index = &mut self.prepared.index;
@@ -166,7 +168,8 @@ impl StoredExamples {
             source.report.source = spec.source.to_string();
         }
 
-        let mut data = Dataset::split(config, &sources.train, self.prepared)?;
+        let frame = renderer.frame(config);
+        let mut data = Dataset::split(config, &sources.train, self.prepared, separation, frame)?;
         if !data.used().all(|at| self.is_stored[*at as usize]) {
             return Ok(None);
         }
@@ -215,7 +218,7 @@ impl ExampleSnapshot {
         file.write_all(&compressed_lines([header])?)?;
 
         let mut lines = vec![None; data.unsplit.near_keys.len()];
-        for at in data.used() {
+        for at in data.used().chain(&data.overlap) {
             lines[*at as usize] = Some(*at);
         }
         let prompt = |at| StoredPrompt::with_traces(&data.prompts.get(at));

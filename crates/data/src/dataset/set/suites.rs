@@ -41,14 +41,15 @@ impl Dataset {
         prompts
     }
 
-    /// Counts those of `prompts` that the training set or the SFT dataset has too.
-    pub(crate) fn count_in_training(&self, prompts: &[Prompt]) -> usize {
+    /// Counts those of `prompts` that the run trains on, or that its adapter has been trained on.
+    fn count_in_training(&self, prompts: &[Prompt]) -> usize {
         let numbers = self.train.iter().flatten().chain(&self.sft.prompts);
         let trained: HashSet<u64> = numbers.map(|at| key(&self.prompts.tokens(*at))).collect();
-        prompts
-            .iter()
-            .filter(|prompt| trained.contains(&key(&prompt.tokens)))
-            .count()
+        let is_trained = |prompt: &&Prompt| {
+            trained.contains(&key(&prompt.tokens))
+                || self.separation.was_trained(&self.frame, &prompt.text)
+        };
+        prompts.iter().filter(is_trained).count()
     }
 }
 
@@ -60,12 +61,12 @@ impl LoadedSuite {
         base_model: &TextModel,
         data: &Dataset,
     ) -> Result<Vec<Self>, DataError> {
-        let suites = SuiteFinder::for_training(config)
-            .find_all(&config.eval.suites)?
-            .into_iter();
-        suites
-            .map(|suite| Self::load(&suite, config, base_model, data))
-            .collect()
+        let mut loaded = Vec::new();
+        for mut suite in SuiteFinder::for_training(config).find_all(&config.eval.suites)? {
+            suite.accepts_doubts = !data.options.refuses_doubtful_escapes;
+            loaded.push(Self::load(&suite, config, base_model, data)?);
+        }
+        Ok(loaded)
     }
 
     fn load(
@@ -92,6 +93,7 @@ impl LoadedSuite {
             .as_in_training()
             .render(config, base_model, usize::MAX);
         let seen = as_in_training.map_or(0, |rendered| data.count_in_training(&rendered.prompts));
+        // A run that adds such a suite is refused, but one that has begun with it goes on.
         if seen > 0 {
             caveats.push(format!(
                 "The training set has {seen} of the {} prompts of {name}, so its results are optimistic.",
@@ -109,6 +111,7 @@ impl LoadedSuite {
             name,
             digest: Dataset::to_evaluate(&prompts).digest(),
             prompts: prompts.into_iter().map(Arc::new).collect(),
+            trained: seen,
             caveats,
         })
     }

@@ -232,3 +232,33 @@ fn an_expired_token_is_not_blamed_on_write_access() {
     let error = upload_by(&client, &[], false, "").unwrap_err().to_string();
     assert!(error.contains("log in again"), "{error}");
 }
+
+#[test]
+fn a_busy_hub_is_not_taken_for_an_existing_repository() {
+    let busy = json!({"error": "Cannot create repo: another conflicting operation is in progress"});
+    let server = MockServer::start(move |request| match request.index {
+        0 => Response::new(409).json(&busy),
+        _ => response(false, request),
+    });
+    let client = client(&server.url(), "acme/tiny", Some("sesame"));
+    assert!(client.create(true).unwrap());
+    assert_eq!(server.requests().len(), 2);
+}
+
+#[test]
+fn neither_an_error_nor_the_repository_s_url_has_the_endpoint_s_password() {
+    let folder = tempfile::tempdir().unwrap();
+    let (endpoint, _server) = hub(true);
+    let endpoint = endpoint.replace("://", "://bob:hunter2@");
+    let upload = |repo| {
+        let client = client(&endpoint, repo, Some("sesame"));
+        upload_by(&client, &files(folder.path()), false, "")
+    };
+    let error = upload("acme/other").unwrap_err().to_string();
+    for text in [error, upload("acme/tiny").unwrap()] {
+        assert!(
+            text.contains("://***@") && !text.contains("hunter2"),
+            "{text}"
+        );
+    }
+}

@@ -40,6 +40,23 @@ impl Project {
 }
 
 #[test]
+fn no_earlier_score_stands_for_a_program_whose_imports_can_not_be_listed() {
+    if !tina_test_support::python_or_skip() {
+        return;
+    }
+    let listed = Project::new(PYTHON);
+    let unlisted = Project::new(&PYTHON.replace("path =", "interpreter = 'false', path ="));
+    for project in [&listed, &unlisted] {
+        project.write("r.py", "def score(): pass");
+    }
+
+    let identity = unlisted.identity();
+    assert!(!identity.is_confirmed_by(&listed.identity()));
+    // The steps of one start still agree with each other.
+    assert!(identity.is_confirmed_by(&unlisted.identity()));
+}
+
+#[test]
 fn an_edit_to_a_module_is_a_change_however_it_is_imported() {
     if !tina_test_support::python_or_skip() {
         return;

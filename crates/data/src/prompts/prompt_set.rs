@@ -29,6 +29,10 @@ impl PromptSet {
         self.0.contains(&hash)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = PromptHash> {
         self.0.iter().copied()
     }
