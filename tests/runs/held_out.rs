@@ -140,6 +140,10 @@ fn the_prompts_of_a_suite_are_not_trained_on() {
     assert!(said.contains("left out as part of eval.suites"), "{said}");
     assert!(trained(&bench, "a").is_disjoint(&in_suite));
 
+    let own_system = "--set data.source={unset=true} --set data.sources=[{source='problems.jsonl',system_prompt='Brief'}]";
+    train(&bench, "system", &format!("{suite} {own_system}"));
+    assert!(trained(&bench, "system").is_disjoint(&in_suite));
+
     // The run keeps its examples when the suite is gone.
     fs::remove_file(bench.path("suite.jsonl")).unwrap();
     train(

@@ -149,6 +149,7 @@ impl WandbRun {
     fn start(log: File) -> Result<Self, WandbError> {
         let mut child = Command::new(python())
             .args(["-c", PROGRAM])
+            .envs(tina_base::variables::for_child())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)

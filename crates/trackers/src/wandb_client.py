@@ -5,6 +5,7 @@ reply: `{"result": ...}`, or `{"error": MESSAGE}` or `"not_installed"`, after wh
 With `--check`, it only replies whether the package is installed.
 """
 
+import ctypes
 import importlib.util
 import json
 import math
@@ -18,6 +19,7 @@ import traceback
 from typing import Any, TextIO
 
 DEFAULT_PROJECT = "tina"
+PR_SET_DUMPABLE = 4
 # The x axis of all charts has the same name as in TRL. W&B's own step can't serve, because it must increase, whereas
 # an evaluation may finish after later steps.
 STEP_METRIC = "train/global_step"
@@ -143,6 +145,9 @@ def serve(requests: "queue.Queue[dict[str, Any]]", replies: TextIO) -> None:
 
 
 def main() -> None:
+    # The policy's commands could otherwise read the user's keys in this process's variables.
+    if "TINA_HIDE_VARIABLES" in os.environ and sys.platform == "linux":
+        ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0)
     request_pipe, replies = take_pipes()
     if not is_installed():
         reply(replies, "not_installed")

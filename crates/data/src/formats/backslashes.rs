@@ -10,6 +10,10 @@ const COMMANDS: &str = "\
     theta times text textbf textit textrm texttt tfrac tilde triangle therefore tau neq nabla neg notin nmid rho right \
     rightarrow rangle rceil rfloor";
 
+/// Text from a PDF has form feeds before ordinary words, so only these make valid JSON doubtful.
+const FORM_FEED_AND_BACKSPACE_COMMANDS: &str = "\
+    frac forall flat frown fbox boxed beta begin binom bar bmod bigg big bigcup bigcap bot bullet because bf boldsymbol backslash";
+
 /// Escapes the literal backslashes in a JSON text. A backslash is literal if it doesn't start a
 /// valid JSON escape, if it starts a known LaTeX command, or if `\b` or `\f` is followed by a
 /// letter.
@@ -50,7 +54,7 @@ pub(crate) fn looks_like_latex(text: &[u8]) -> bool {
         at = mark + 1;
         is_indenting &= text[mark - skipped..mark].iter().all(|byte| *byte == b' ');
         if text[mark] != b'\\' {
-            is_in_formula = text[mark] == b'$' && !is_in_formula;
+            is_in_formula = text[mark] == b'$' && !is_in_formula && is_closed(&text[at..]);
             is_indenting = text[mark] == b'"';
             continue;
         }
@@ -63,7 +67,13 @@ pub(crate) fn looks_like_latex(text: &[u8]) -> bool {
         // An answer such as `\text{yes}` starts its string.
         let word = rest.iter().take_while(|byte| byte.is_ascii_alphabetic());
         let has_argument = rest.get(word.count()) == Some(&b'{');
-        if (is_in_formula || has_argument || !is_indenting) && is_literal_backslash(letter, rest) {
+        let is_command = match letter {
+            b'b' | b'f' if !has_argument => {
+                is_one_of(FORM_FEED_AND_BACKSPACE_COMMANDS, letter, rest)
+            }
+            _ => is_literal_backslash(letter, rest),
+        };
+        if (is_in_formula || has_argument || !is_indenting) && is_command {
             return true;
         }
     }
@@ -76,14 +86,22 @@ fn is_literal_backslash(letter: u8, rest: &[u8]) -> bool {
         b'"' | b'\\' | b'/' => false,
         b'u' => rest.len() < 4 || !rest[..4].iter().all(u8::is_ascii_hexdigit),
         b'b' | b'f' => rest.first().is_some_and(u8::is_ascii_alphabetic),
-        b'n' | b'r' | b't' => {
-            let is_letter = |byte: &&u8| byte.is_ascii_alphabetic();
-            let word = &rest[..rest.iter().take_while(is_letter).count()];
-            let mut commands = COMMANDS.split(' ').map(str::as_bytes);
-            commands.any(|command| command[0] == letter && command[1..] == *word)
-        }
+        b'n' | b'r' | b't' => is_one_of(COMMANDS, letter, rest),
         _ => true,
     }
+}
+
+/// Returns whether `letter` and the letters at the start of `rest` spell one of `commands`.
+fn is_one_of(commands: &str, letter: u8, rest: &[u8]) -> bool {
+    let is_letter = |byte: &&u8| byte.is_ascii_alphabetic();
+    let word = &rest[..rest.iter().take_while(is_letter).count()];
+    let mut commands = commands.split(' ').map(str::as_bytes);
+    commands.any(|command| command[0] == letter && command[1..] == *word)
+}
+
+/// Returns whether another `$` follows in the same string.
+fn is_closed(rest: &[u8]) -> bool {
+    memchr::memchr2(b'$', b'"', rest).is_some_and(|at| rest[at] == b'$')
 }
 
 #[cfg(test)]
@@ -106,6 +124,8 @@ mod tests {
             r#""x = 2\neq1 = x + 1\nmid = 3""#,
             r#""if a:\n\t\text = 1""#,
             r#"["$5", "a\nmid"]"#,
+            r#""page one\fpage two""#,
+            r#""echo $HOME\nmid=3""#,
             r#""$\\frac12 \\neq 1$\nmid""#,
         ] {
             assert!(!looks_like_latex(text.as_bytes()), "{text}");

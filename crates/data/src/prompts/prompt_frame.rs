@@ -7,12 +7,15 @@ use crate::QuestionTemplate;
 
 /// Rendering this as the user's message reveals the text that the chat template puts around one.
 const MESSAGE: &str = "@message@";
+const SYSTEM_MESSAGE: &str = "@system@";
 
 /// The text that a run's templates put around each question.
 #[derive(Clone, Debug, Default)]
 pub struct PromptFrame {
     /// The chat template's text before and after the user's message, if that is fixed.
     chat: Option<(String, String)>,
+    /// The chat template's text between a system message and the user's.
+    after_system: Option<String>,
     template: Option<QuestionTemplate>,
 }
 
@@ -32,6 +35,7 @@ impl PromptFrame {
         let around = rendered.split_once(MESSAGE);
         Self {
             chat: around.map(|(before, after)| (before.to_owned(), after.to_owned())),
+            after_system: text_after_system(model),
             template: QuestionTemplate::from_config(config).ok(),
         }
     }
@@ -47,11 +51,32 @@ impl PromptFrame {
     /// Returns the prompt without as much of the templates as can be removed. That lets runs with
     /// different instructions or system prompts recognise the same example.
     pub fn question<'a>(&self, prompt: &'a str) -> &'a str {
-        let Some(message) = self.message(prompt) else {
-            return prompt;
-        };
+        self.message(prompt)
+            .map_or(prompt, |message| self.question_in(message))
+    }
+
+    /// Returns the question of a single turn whose system message isn't the run's, as in a source or a
+    /// row that has its own.
+    pub(crate) fn question_after_any_system<'a>(&self, prompt: &'a str) -> Option<&'a str> {
+        let (_, after) = self.chat.as_ref()?;
+        let between = self.after_system.as_deref()?;
+        let (_, message) = prompt.strip_suffix(after)?.split_once(between)?;
+        Some(self.question_in(message))
+    }
+
+    fn question_in<'a>(&self, message: &'a str) -> &'a str {
         let template = self.template.as_ref();
         let question = template.and_then(|template| template.question_in(message));
         question.unwrap_or(message).trim()
     }
+}
+
+fn text_after_system(model: &TextModel) -> Option<String> {
+    let turns = [
+        ChatMessage::system(SYSTEM_MESSAGE),
+        ChatMessage::user(MESSAGE),
+    ];
+    let rendered = model.chat.as_ref()?.render(&turns, true).ok()?;
+    let (between, _) = rendered.split_once(SYSTEM_MESSAGE)?.1.split_once(MESSAGE)?;
+    (!between.is_empty()).then(|| between.to_owned())
 }

@@ -432,3 +432,19 @@ fn rope_frequencies_are_those_of_transformers() {
     };
     assert_eq!(config.rope_frequencies().0[3], plain[3] / 2.0);
 }
+
+#[test]
+fn yarn_takes_the_top_level_original_context_and_derives_a_missing_factor() {
+    let changes = json!({
+        "max_position_embeddings": 8192, "original_max_position_embeddings": 1024,
+        "rope_scaling": {"rope_type": "yarn", "factor": null, "original_max_position_embeddings": 4096},
+    });
+    std::assert_matches!(
+        with(smollm2(), changes).unwrap().rope_scaling,
+        RopeScaling::Yarn {
+            factor: 8.0,
+            original_max_positions: 1024,
+            ..
+        }
+    );
+}

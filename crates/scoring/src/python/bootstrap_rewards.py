@@ -4,8 +4,17 @@ The arguments are the name and the source of each module, in the order of their 
 last module's `main`.
 """
 
+import os
 import sys
 from types import ModuleType
+
+PR_SET_DUMPABLE = 4
+
+# The policy's commands could otherwise read the user's keys in this process's variables.
+if "TINA_HIDE_VARIABLES" in os.environ and sys.platform == "linux":
+    import ctypes
+
+    ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 modules = []
 while len(sys.argv) > 2:

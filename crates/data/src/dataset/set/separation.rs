@@ -59,8 +59,18 @@ impl Separation {
         config.data.deduplicate && (config.data.task.is_some() || !self.keeps_near_duplicates)
     }
 
+    fn is_in_suite(&self, frame: &PromptFrame, prompt: &str) -> bool {
+        let mut questions = frame.question_after_any_system(prompt).into_iter();
+        self.suites.contains(suite_hash(frame, prompt))
+            || questions.any(|text| {
+                self.suites
+                    .contains(PromptHash::new(&normalized_text(text)))
+            })
+    }
+
     pub(super) fn was_trained(&self, frame: &PromptFrame, prompt: &str) -> bool {
-        let mut texts = [frame.question(prompt), prompt].into_iter();
+        let texts = [frame.question(prompt), prompt].into_iter();
+        let mut texts = texts.chain(frame.question_after_any_system(prompt));
         texts.any(|text| self.trained.contains(PromptHash::new(text)))
     }
 }
@@ -98,7 +108,7 @@ impl<'a> Overlap<'a> {
             separation.was_trained(frame, text)
         });
         let in_suites = find(&separation.suites, &|text| {
-            separation.suites.contains(suite_hash(frame, text))
+            separation.is_in_suite(frame, text)
         });
 
         Self {

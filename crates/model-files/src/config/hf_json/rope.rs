@@ -46,16 +46,15 @@ impl Rope {
     }
 
     /// Converts the RoPE parameters of `config.json` to Tina's RoPE scaling. `original` is the
-    /// file's top-level `original_max_position_embeddings`, which is used if the RoPE parameters
-    /// don't have that key.
+    /// file's top-level `original_max_position_embeddings`, which replaces that of the RoPE
+    /// parameters, as in transformers.
     pub(super) fn resolve(
         &self,
         max_positions: usize,
         original: Option<usize>,
     ) -> Result<RopeScaling> {
-        let original = self
-            .original_max_position_embeddings
-            .or(original)
+        let original = original
+            .or(self.original_max_position_embeddings)
             .unwrap_or(max_positions)
             .max(1);
         match self.kind().unwrap_or("default") {
@@ -79,7 +78,7 @@ impl Rope {
                     original_max_positions: original,
                 })
             }
-            "yarn" => self.yarn(original),
+            "yarn" => self.yarn(max_positions, original),
             "longrope" => self.long(max_positions, original),
             other => unsupported(format!(
                 "rope_scaling of type `{other}`; supported types: default, linear, llama3, yarn \
@@ -88,11 +87,13 @@ impl Rope {
         }
     }
 
-    fn yarn(&self, original: usize) -> Result<RopeScaling> {
+    fn yarn(&self, max_positions: usize, original: usize) -> Result<RopeScaling> {
         if self.truncate == Some(false) {
             return unsupported("rope_scaling.truncate = false");
         }
-        let factor = need("factor", self.factor)?;
+        let factor = self
+            .factor
+            .unwrap_or(max_positions as f32 / original as f32);
         let mscale = |by: f32| yarn_scale(factor, by);
         let default = match (self.mscale, self.mscale_all_dim) {
             (Some(a), Some(b)) if a != 0.0 && b != 0.0 => mscale(a) / mscale(b),
