@@ -144,8 +144,7 @@ for line in sys.stdin:
             role = (process / "cmdline").read_text().split("\0")[1] if is_sibling else ""
         except (OSError, IndexError):
             continue
-        role = "reward" if role == "-u" else role
-        if role in ("learner", "rollout-worker", "reward"):
+        if role in ("learner", "rollout-worker"):
             try:
                 (process / "environ").read_bytes()
                 pathlib.Path(f"{role}.readable").touch()
@@ -153,6 +152,15 @@ for line in sys.stdin:
                 pathlib.Path(f"{role}.hidden").touch()
     print(json.dumps({"id": episode["id"], "reward": 1}), flush=True)
 "#;
+
+/// Its process is too short-lived for the environment to find, so it checks itself.
+const HIDDEN_ADVANTAGE: &str = "
+import ctypes
+PR_GET_DUMPABLE = 3
+def compute_advantages(groups, step):
+    assert ctypes.CDLL(None).prctl(PR_GET_DUMPABLE, 0, 0, 0, 0) == 0
+    return [[0, 1] for _ in groups]
+";
 
 #[test]
 fn an_environment_can_not_read_the_variables_of_the_workers_and_the_learner() {
@@ -162,13 +170,11 @@ fn an_environment_can_not_read_the_variables_of_the_workers_and_the_learner() {
     }
     let bench = Bench::new();
     fs::write(bench.path("game.py"), CURIOUS).unwrap();
-    let reward = "def compute_score(solution_str, ground_truth):\n    return 0\n";
-    fs::write(bench.path("reward.py"), reward).unwrap();
-    let config = "run = {name = 'e', steps = 2}\nmodel.source = 'model'\nsampling.max_tokens = 4\n\
+    fs::write(bench.path("advantage.py"), HIDDEN_ADVANTAGE).unwrap();
+    let config = "run = {name = 'e', steps = 1}\nmodel.source = 'model'\nsampling.max_tokens = 4\n\
                   data = {source = 'problems.jsonl', held_out = 0}\n\
-                  algorithm = {prompts_per_step = 2, completions_per_prompt = 2}\n\
+                  algorithm = {prompts_per_step = 2, completions_per_prompt = 2, advantage_path = 'advantage.py'}\n\
                   rollout.workers = [{device = 'cpu'}, {device = 'cpu'}]\n\
-                  reward = [{kind = 'python', path = 'reward.py'}]\n\
                   cluster = {listen = '127.0.0.1:0', dashboard_port = 0}\n\
                   environment = {command = ['python3', 'game.py'], processes = 1, max_tokens = 128}\n";
     fs::write(bench.path("game.toml"), config).unwrap();
@@ -189,10 +195,7 @@ fn an_environment_can_not_read_the_variables_of_the_workers_and_the_learner() {
     Ended::wait_for(&mut up).summary();
 
     for role in ["learner", "rollout-worker"] {
-        assert!(!bench.path(&format!("{role}.readable")).exists(), "{role}");
-    }
-    // A reward's process is readable until Python has started.
-    for role in ["learner", "rollout-worker", "reward"] {
         assert!(bench.path(&format!("{role}.hidden")).exists(), "{role}");
+        assert!(!bench.path(&format!("{role}.readable")).exists(), "{role}");
     }
 }

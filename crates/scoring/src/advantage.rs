@@ -137,6 +137,7 @@ impl AdvantageFunction {
         let mut child = Command::from(process_in(&self.working_folder, &words[0]))
             .args(&words[1..])
             .env("PYTHONHASHSEED", "0")
+            .envs(tina_base::variables::for_child())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(stderr)

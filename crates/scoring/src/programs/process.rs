@@ -65,7 +65,6 @@ impl Process {
         let mut child = command
             .args(args)
             .envs(variables)
-            .envs(tina_base::variables::for_child())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(stderr)
