@@ -124,7 +124,7 @@ fn check(cases: &[&str]) {
         let child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "step::memory_tests::child_process_measures_one_case",
+                "algorithm::step::memory_tests::child_process_measures_one_case",
                 "--ignored",
                 "--nocapture",
             ])
