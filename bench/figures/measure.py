@@ -21,6 +21,7 @@ import cores
 import dips
 import distillation
 import dry_runs
+import families
 import gradient_filter
 import gsm8k
 import gsm8k_360m
@@ -90,6 +91,9 @@ TABLES = {
     "gsm8k_race_amx": Benchmark(gsm8k_race.measure_both, (gsm8k_race.DATASET,)),
     "trl_race": Benchmark(trl_race.measure),
     "trl_race_sft": Benchmark(trl_race.measure_sft, (gradient_filter.DATASET,)),
+    "family_turns": Benchmark(families.measure_turns),
+    "family_training": Benchmark(families.measure_training),
+    "family_grpo": Benchmark(families.measure_grpo),
     "torch_race": Benchmark(torch_race.measure),
     "gradient_filter": Benchmark(gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Benchmark(tasks.measure, tasks.DATASETS),
@@ -112,7 +116,9 @@ TABLES = {
     "svamp": Benchmark(gsm8k_360m.measure_svamp, (gsm8k_360m.CHECKOUT, gsm8k_360m.SVAMP)),
 }
 RACES = {"gsm8k_race", "gsm8k_race_amx", "gsm8k_race_without_kl", "torch_race", "trl_race", "trl_race_sft"}
+RACES |= {"family_grpo", "family_training"}
 TABLES_THAT_NEED_PYTHON = RACES | {
+    "family_turns",
     "gym_tasks",
     "learning_untuned",
     "linear_classifier",

@@ -10,11 +10,12 @@ import struct
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from workloads import Shape
+from workloads import CONVOLUTION_KERNEL, DELTA_HEAD_DIM, Shape
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEXT_FILES = ["config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"]
 WEIGHTS = "model.safetensors"
+LAYER_TYPES = {False: "full_attention", True: "linear_attention"}
 
 
 def download_real_model() -> Path:
@@ -24,21 +25,39 @@ def download_real_model() -> Path:
     return Path(snapshot_download(REAL_MODEL, allow_patterns=[*TEXT_FILES, WEIGHTS]))
 
 
-def tensor_sizes(shape: Shape) -> dict[str, tuple[int, ...]]:
-    block: dict[str, tuple[int, ...]] = {f"{name}.weight": size for name, size in shape.linear_layers().items()}
+def delta_net_sizes(shape: Shape) -> dict[str, tuple[int, ...]]:
+    heads, values = shape.delta_heads, shape.delta_heads * DELTA_HEAD_DIM
+    return {
+        "linear_attn.in_proj_z.weight": (values, shape.hidden),
+        "linear_attn.in_proj_a.weight": (heads, shape.hidden),
+        "linear_attn.in_proj_b.weight": (heads, shape.hidden),
+        "linear_attn.conv1d.weight": (3 * values, 1, CONVOLUTION_KERNEL),
+        "linear_attn.dt_bias": (heads,),
+        "linear_attn.A_log": (heads,),
+        "linear_attn.norm.weight": (DELTA_HEAD_DIM,),
+    }
+
+
+def layer_sizes(shape: Shape, layer: int) -> dict[str, tuple[int, ...]]:
+    block: dict[str, tuple[int, ...]] = {f"{name}.weight": size for name, size in shape.linear_layers(layer).items()}
     block |= {f"{name}_layernorm.weight": (shape.hidden,) for name in ("input", "post_attention")}
-    if shape.model_type == "qwen2":
+    if shape.is_recurrent(layer):
+        block |= delta_net_sizes(shape)
+    elif shape.model_type == "qwen2":
         block |= {f"self_attn.{name}_proj.bias": block[f"self_attn.{name}_proj.weight"][:1] for name in "qkv"}
     else:
         block |= {f"self_attn.{name}_norm.weight": (shape.head_dim,) for name in "qk"}
+    return block
 
+
+def tensor_sizes(shape: Shape) -> dict[str, tuple[int, ...]]:
     sizes: dict[str, tuple[int, ...]] = {
         "model.embed_tokens.weight": (shape.vocabulary, shape.hidden),
         "lm_head.weight": (shape.vocabulary, shape.hidden),
         "model.norm.weight": (shape.hidden,),
     }
     for layer in range(shape.layers):
-        sizes |= {f"model.layers.{layer}.{name}": size for name, size in block.items()}
+        sizes |= {f"model.layers.{layer}.{name}": size for name, size in layer_sizes(shape, layer).items()}
     return sizes
 
 
@@ -95,7 +114,7 @@ def write_random_model(shape: Shape, real_model: Path, folder: Path) -> None:
     write_tokenizer(shape, real_model, folder)
     write_weights(shape, folder / WEIGHTS)
     config = {
-        "architectures": [f"{shape.model_type.capitalize()}ForCausalLM"],
+        "architectures": [f"{shape.model_type.removesuffix('_text').capitalize()}ForCausalLM"],
         "model_type": shape.model_type,
         "hidden_size": shape.hidden,
         "intermediate_size": shape.intermediate,
@@ -113,4 +132,14 @@ def write_random_model(shape: Shape, real_model: Path, folder: Path) -> None:
         "bos_token_id": 1,
         "eos_token_id": 2,
     }
+    if shape.delta_heads:
+        config |= {
+            "layer_types": [LAYER_TYPES[shape.is_recurrent(layer)] for layer in range(shape.layers)],
+            "linear_num_key_heads": shape.delta_heads,
+            "linear_num_value_heads": shape.delta_heads,
+            "linear_key_head_dim": DELTA_HEAD_DIM,
+            "linear_value_head_dim": DELTA_HEAD_DIM,
+            "linear_conv_kernel_dim": CONVOLUTION_KERNEL,
+            "partial_rotary_factor": 0.25,
+        }
     (folder / "config.json").write_text(json.dumps(config))

@@ -9,6 +9,8 @@ TEMPERATURE = 0.7
 LEARNING_RATE = 1e-6
 # The first step compiles kernels and allocates memory, so it isn't timed.
 STEPS = 3
+DELTA_HEAD_DIM = 128
+CONVOLUTION_KERNEL = 4
 
 
 @dataclass(frozen=True)
@@ -21,23 +23,33 @@ class Shape:
     kv_heads: int
     head_dim: int
     vocabulary: int
+    # In Qwen3.5, three of four layers are Gated DeltaNets with so many heads.
+    delta_heads: int = 0
 
-    def linear_layers(self) -> dict[str, tuple[int, int]]:
-        """Returns the outputs and inputs of each linear layer in a block."""
+    def is_recurrent(self, layer: int) -> bool:
+        return self.delta_heads > 0 and layer % 4 < 3
+
+    def linear_layers(self, layer: int) -> dict[str, tuple[int, int]]:
+        """Returns the outputs and inputs of each linear layer that gets an adapter."""
         queries = self.heads * self.head_dim
         keys = self.kv_heads * self.head_dim
-        return {
-            "self_attn.q_proj": (queries, self.hidden),
+        values = self.delta_heads * DELTA_HEAD_DIM
+        attention = {
+            # Qwen3.5's queries come with an output gate.
+            "self_attn.q_proj": (2 * queries if self.delta_heads else queries, self.hidden),
             "self_attn.k_proj": (keys, self.hidden),
             "self_attn.v_proj": (keys, self.hidden),
             "self_attn.o_proj": (self.hidden, queries),
+        }
+        delta_net = {"linear_attn.in_proj_qkv": (3 * values, self.hidden), "linear_attn.out_proj": (self.hidden, values)}
+        return (delta_net if self.is_recurrent(layer) else attention) | {
             "mlp.gate_proj": (self.intermediate, self.hidden),
             "mlp.up_proj": (self.intermediate, self.hidden),
             "mlp.down_proj": (self.hidden, self.intermediate),
         }
 
     def lora_modules(self) -> list[str]:
-        return [name.split(".")[1] for name in self.linear_layers()]
+        return sorted({name.split(".")[1] for layer in range(self.layers) for name in self.linear_layers(layer)})
 
 
 SHAPES = {
@@ -45,6 +57,7 @@ SHAPES = {
     "0.6B": Shape("qwen3", 1024, 3072, 28, 16, 8, 128, 151_936),
     "1.5B": Shape("qwen2", 1536, 8960, 28, 12, 2, 128, 151_936),
     "7B": Shape("qwen2", 3584, 18_944, 28, 28, 4, 128, 152_064),
+    "qwen3.5": Shape("qwen3_5_text", 2048, 6144, 24, 8, 2, 256, 248_320, delta_heads=16),
 }
 
 
@@ -68,8 +81,11 @@ class Batch:
 
     def kv_bytes(self, shape: Shape) -> int:
         """Returns the size of a KV cache in bf16 that holds the whole batch, with room for partly filled pages."""
-        per_token = 4 * shape.layers * shape.kv_heads * shape.head_dim
-        return int(1.15 * self.completions * (self.length + 16) * per_token)
+        recurrent = sum(map(shape.is_recurrent, range(shape.layers)))
+        per_token = 4 * (shape.layers - recurrent) * shape.kv_heads * shape.head_dim
+        # Each recurrent state has room for two copies.
+        states = 3 * 4 * recurrent * shape.delta_heads * DELTA_HEAD_DIM**2
+        return int(1.15 * self.completions * ((self.length + 16) * per_token + states))
 
 
 def batches(shape: str) -> dict[str, Batch]:

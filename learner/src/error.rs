@@ -68,7 +68,7 @@ pub enum LearnerError {
     ReplayDiffers { step: u64 },
     #[error(
         "{key} has other weights than the teacher that the run began with. Restore them, or continue with the \
-         new teacher in a fork (--from)"
+         new teacher in a fork from a step that has a checkpoint (--from RUN@STEP)"
     )]
     ChangedTeacher { key: &'static str },
     #[error(transparent)]

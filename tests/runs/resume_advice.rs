@@ -8,6 +8,8 @@ use std::{
     },
 };
 
+use tina_run::fork::ForkSource;
+
 use crate::fixtures::{Bench, ENDLESS, Ended, Up, judge::Judge};
 
 /// Returns a folder whose config trains the run `r` for two small steps.
@@ -303,9 +305,16 @@ fn a_run_whose_teacher_was_replaced_continues_in_a_fork() {
     running.kill("learner");
     assert_says(
         &running.finish(),
-        "continue with the new teacher in a fork (--from)",
+        "continue with the new teacher in a fork from a step that has a checkpoint",
     );
 
-    let (longer, steps) = one_more_step(&bench);
-    assert_trains(&bench, &format!("--from r {longer}"), steps);
+    // The learner may have died before it wrote the checkpoint of the last step.
+    let parent = ForkSource {
+        folder: bench.path("runs/r"),
+        step: 0,
+    };
+    let run_id = parent.open_journal().unwrap().run_id().unwrap();
+    let step = *parent.checkpoints(&run_id).last().unwrap();
+    let options = format!("--from r@{step} --set run.steps={}", step + 1);
+    assert_trains(&bench, &options, step + 1);
 }

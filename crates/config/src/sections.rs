@@ -1148,7 +1148,7 @@ section! {
         kv_memory_mb: Option<u64> = None;
         /// Speculative decoding: the most tokens that a sequence drafts from a table of n-grams in one
         /// forward pass. The engine drafts fewer when further rows would cost more than they save. Drafts
-        /// change no token and no log-prob. 0: off, as always with PyTorch and with recurrent layers.
+        /// change no token and no log-prob. 0: off, as always with PyTorch. Recurrent layers allow at most 4.
         #[reload = Workers]
         #[unit = "tokens"]
         #[range = 0..=64]

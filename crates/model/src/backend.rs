@@ -138,10 +138,10 @@ pub(crate) trait Backend: Any + Debug + Send + Sync {
 pub(crate) struct KvLayout {
     /// The size of one page in all layers.
     pub(crate) page_bytes: usize,
-    /// The size of what a sequence has apart from its pages, such as a recurrent state. If it isn't
-    /// 0, sequences share no prefix but their whole prompt.
+    /// The size of what a sequence has apart from its pages, such as a recurrent state.
     pub(crate) state_bytes: usize,
-    /// Whether the completions of a prompt share its pages, instead of having copies.
+    /// Whether the completions of a prompt share its pages, instead of having copies. Prefix caching and
+    /// drafts need that.
     pub(crate) shares_prompts: bool,
     /// Whether pages are allocated before a pass, because allocating them can fail.
     pub(crate) reserves_pages: bool,

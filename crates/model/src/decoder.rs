@@ -326,9 +326,10 @@ impl Decoder {
     ) -> Result<Option<Vec<Sampled>>> {
         self.backend.check_usable()?;
         self.check_pass(cache, prompts, slots)?;
-        let counts: Vec<_> = slots.iter().map(|(slot, t)| (*slot, t.len())).collect();
+        let params = sampling_params.unwrap_or_default();
+        let drafts: Vec<usize> = params.iter().map(|params| params.len() - 1).collect();
         let plan = cache.plan(slots)?;
-        let taken = cache.take_states(prompts, &counts);
+        let taken = cache.take_states(prompts, &plan, &drafts);
         let mut states = taken.inspect_err(|_| cache.undo(&plan))?;
         let next: Vec<(&PendingPrefill, usize)> = prompts.iter().map(|(p, n)| (&**p, *n)).collect();
         let pass = SamplingPass::new(&next, &plan, slots, sampling_params, adapter);
@@ -337,8 +338,7 @@ impl Decoder {
             .backend
             .sampling_pass(cache, &pass, &mut states, logits);
         let passed = done.inspect_err(|_| cache.undo(&plan))?;
-        cache.keep_states(states, prompts, &counts);
-        prompts.iter_mut().for_each(|(p, rows)| p.advance(*rows));
+        cache.end_pass(states, prompts, &plan);
         for (which, row) in ended.into_iter().zip(passed.prompts) {
             prompts[which].0.set_last_logits(row);
         }
@@ -438,12 +438,13 @@ fn check_drafts(
     sampling_params: &[&[SampleSpec]],
 ) -> Result<()> {
     let fits = |((_, tokens), params): (&(usize, &[u32]), &&[SampleSpec])| {
-        params.len() == 1 || (params.len() == tokens.len() && cache.supports_prefix_caching())
+        let may_draft = (1..=cache.max_draft_tokens()).contains(&params.len().saturating_sub(1));
+        params.len() == 1 || (params.len() == tokens.len() && may_draft)
     };
     if slots.len() == sampling_params.len() && slots.iter().zip(sampling_params).all(fits) {
         return Ok(());
     }
     Err(ModelError::OutOfRange(
-        "each sequence needs one sampling parameter, or one per token if its KV cache allows drafts".into(),
+        "each sequence needs one sampling parameter, or one per token if its KV cache allows so many drafts".into(),
     ))
 }

@@ -96,7 +96,10 @@ impl ModelWork {
     pub fn decoding_bytes(&self, lora: Option<&LoraConfig>, lengths: &[usize]) -> f64 {
         let key_and_value = 2.0 * BF16 * (self.config.kv_heads * self.config.head_dim) as f64;
         let kv_cache = key_and_value * self.attended_keys(lengths.iter().copied());
-        let states = 2.0 * F32 * (lengths.len() * self.config.state_floats()) as f64;
+        let updated = (self.config.recurrent.as_ref()).map_or(0, |net| {
+            net.layers.len() * net.updated_floats(self.config.hidden_size)
+        });
+        let states = 2.0 * F32 * (lengths.len() * updated) as f64;
         self.weight_bytes + BF16 * self.lora_weights(lora) + kv_cache + states
     }
 

@@ -235,9 +235,12 @@ impl Engine {
         // The paged KV cache allocates memory on demand, so unused slots cost nothing.
         let mut cache = decoder.new_cache(limit.max_slots, options.max_sequence_tokens)?;
         cache.grow_for_conversations(options.kv_bytes.unwrap_or_default() / CONVERSATION_SHARE);
+        if options.has_environment || options.low_latency {
+            cache.expect_conversations();
+        }
 
         Ok(Self {
-            drafter: drafts::new_drafter(&decoder, &options, cache.supports_prefix_caching()),
+            drafter: drafts::new_drafter(&decoder, &options, &cache),
             cache,
             sequences: (0..limit.max_slots).map(|_| None).collect(),
             decoder,
@@ -347,6 +350,7 @@ impl Engine {
         }
 
         let kv = self.kv_usage();
+        self.evict_states(&kv, 0);
         self.scheduler.adjust_slots(kv.held, kv.sequences.len());
         self.free_idle_memory();
         self.report_load(tokens);

@@ -64,7 +64,7 @@ pub(crate) struct KvUsage {
 
 impl KvUsage {
     /// Returns the size of the KV cache after the next forward pass, in bytes.
-    fn after_next_pass(&self) -> usize {
+    pub(crate) fn after_next_pass(&self) -> usize {
         let pages: usize = self.sequences.iter().map(|sequence| sequence.pages).sum();
         self.held + pages * self.page
     }

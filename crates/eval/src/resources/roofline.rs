@@ -288,7 +288,7 @@ impl Roofline<'_> {
         let mut floats =
             3 * mixer.channels(hidden) + mixer.heads.map_or(0, |heads| heads.value_row());
         if kind == PassKind::Decoding {
-            floats += 2 * mixer.state_floats(hidden);
+            floats += 2 * mixer.updated_floats(hidden);
         }
         self.traffic(rows * F32 * floats as f64) + self.linear_input(out, rows, 2.0 * F32)
     }

@@ -39,7 +39,7 @@ pub fn gates(decay: &Decay, projected: &[f32], out: &mut [f32]) {
 }
 
 /// Computes the gradient of [`gates()`] with respect to `projected`. The argument `gates` is the
-/// forward output, and `d_gates` is the gradient of that output.
+/// forward output, and `d_gates` has the gradients of the decays' logarithms and of the rates.
 pub fn gates_backward(
     decay: &Decay,
     projected: &[f32],
@@ -57,7 +57,7 @@ pub fn gates_backward(
     for ((x, gate), (d_gate, d_x)) in given.zip(gradients) {
         for head in 0..heads {
             let slope = decay.factor[head] * sigmoid(f64::from(x[head] + decay.bias[head])) as f32;
-            d_x[head] = -d_gate[head] * gate[head] * slope;
+            d_x[head] = -d_gate[head] * slope;
             let rate = gate[heads + head];
             d_x[heads + head] = d_gate[heads + head] * rate * (1.0 - rate);
         }

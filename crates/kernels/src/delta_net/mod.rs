@@ -24,9 +24,11 @@ mod convolution;
 mod gates;
 #[cfg(test)]
 mod tests;
+mod tile;
 
 use std::ops::Range;
 
+use self::tile::{Sweep, Tile, for_each_tile, scaled};
 pub use self::{
     backward::backward,
     convolution::{Convolution, previous_rows},
@@ -41,6 +43,19 @@ use crate::{
     simd_level,
     thread_pool::{self, Shared},
 };
+
+/// The most tokens of a sequence that a recurrent layer can take back.
+pub const MAX_SPECULATIVE_TOKENS: usize = 4;
+
+/// The tokens of a sequence that may still be rejected. A recurrent state can't forget a token, so it
+/// doesn't take these in. Their inputs are saved beside it, and the next pass adds the accepted ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Speculation {
+    /// How many speculative tokens of the previous pass are still part of the sequence.
+    pub accepted: usize,
+    /// How many tokens at the end of this pass are speculative.
+    pub tokens: usize,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeltaHeads {
@@ -70,10 +85,16 @@ impl DeltaHeads {
         self.values * self.head_state()
     }
 
-    /// The maximum scratch memory, in floats, that one thread needs in [`backward()`] for a batch
-    /// of `rows` tokens.
-    pub fn backward_scratch(&self, rows: usize) -> usize {
-        backward::scratch(*self, rows.div_ceil(backward::INTERVAL) + 1)
+    /// The number of floats in the keys, values and gates of a sequence's speculative tokens.
+    pub fn saved_inputs(&self) -> usize {
+        MAX_SPECULATIVE_TOKENS * (self.key_row() + self.value_row() + 2 * self.values)
+    }
+
+    /// Splits [`DeltaHeads::saved_inputs`] floats into keys, values and gates.
+    fn split_saved<'a>(&self, saved: &'a mut [f32]) -> [&'a mut [f32]; 3] {
+        let (k, rest) = saved.split_at_mut(MAX_SPECULATIVE_TOKENS * self.key_row());
+        let (v, gates) = rest.split_at_mut(MAX_SPECULATIVE_TOKENS * self.value_row());
+        [k, v, gates]
     }
 
     fn head_state(&self) -> usize {
@@ -99,6 +120,17 @@ pub struct DeltaRows<'a> {
 impl<'a> DeltaRows<'a> {
     fn head(self, head: usize) -> HeadRows<'a> {
         HeadRows { rows: self, head }
+    }
+
+    /// Copies the keys, values and gates of `rows` to the start of their lists in `saved`.
+    fn save(&self, rows: Range<usize>, saved: &mut [f32]) {
+        let heads = self.heads;
+        let widths = [heads.key_row(), heads.value_row(), 2 * heads.values];
+        let inputs = [self.k, self.v, self.gates].into_iter().zip(widths);
+        for ((input, width), saved) in inputs.zip(heads.split_saved(saved)) {
+            let input = &input[rows.start * width..rows.end * width];
+            saved[..input.len()].copy_from_slice(input);
+        }
     }
 }
 
@@ -142,11 +174,96 @@ impl<'a> HeadRows<'a> {
         (self.rows.gates[at], self.rows.gates[at + values])
     }
 
+    fn len(&self) -> usize {
+        self.rows.gates.len() / (2 * self.rows.heads.values)
+    }
+
+    /// The processor doesn't prefetch rows by itself, because they are several pages apart.
+    #[inline(always)]
+    fn prefetch<V: Lanes>(&self, row: usize) {
+        prefetch::<V>(self.q(row));
+        prefetch::<V>(self.k(row));
+        prefetch::<V>(self.v(row));
+    }
+
     /// Runs this head's recurrence over the tokens in `rows`, updating `state`. If `out` is given,
     /// it receives the outputs, and has the shape `[rows, values * value_width]`.
     fn run(&self, rows: Range<usize>, state: &mut [f32], out: Option<&Shared<'_, f32>>) {
         assert_eq!(state.len(), self.rows.heads.head_state());
-        run_rows(simd_level(), self, rows, state, out);
+        if !rows.is_empty() {
+            run_rows(simd_level(), self, rows, state, out);
+        }
+    }
+}
+
+#[inline(always)]
+fn prefetch<V: Lanes>(floats: &[f32]) {
+    for line in floats.chunks(LANES) {
+        V::prefetch(line.as_ptr());
+    }
+}
+
+/// The recurrence for one tile of a head's state.
+struct Recurrence<'a, V, const N: usize> {
+    head: HeadRows<'a>,
+    tile: Tile<'a, N>,
+    last_row: usize,
+    /// Sᵀk for the next token. Each token's pass over the tile computes it for the one after.
+    read: [V; N],
+}
+
+impl<'a, V: Lanes, const N: usize> Recurrence<'a, V, N> {
+    #[inline(always)]
+    fn new(head: HeadRows<'a>, mut tile: Tile<'a, N>, rows: &Range<usize>) -> Self {
+        let [read] = tile.update(1.0, [], [head.k(rows.start)]);
+        Self {
+            head,
+            tile,
+            last_row: rows.end - 1,
+            read,
+        }
+    }
+
+    /// Takes in the next token. Returns its error v − α Sᵀk, and its output if `HAS_OUTPUT`.
+    #[inline(always)]
+    fn advance<const HAS_OUTPUT: bool>(&mut self, row: usize) -> ([V; N], [V; N]) {
+        let head = self.head;
+        head.prefetch::<V>((row + 3).min(self.last_row));
+        let (decay, rate) = head.gates(row);
+        let mut error: [V; N] = self.tile.load(head.v(row), 1.0);
+        for (error, read) in error.iter_mut().zip(scaled(self.read, decay)) {
+            *error = error.sub(read);
+        }
+        let update = [(head.k(row), scaled(error, rate))];
+        let next_key = head.k((row + 1).min(self.last_row));
+        let mut out = [V::splat(0.0); N];
+        if HAS_OUTPUT {
+            [self.read, out] = self.tile.update(decay, update, [next_key, head.q(row)]);
+        } else {
+            [self.read] = self.tile.update(decay, update, [next_key]);
+        }
+        (error, out)
+    }
+}
+
+/// The forward pass of one head.
+struct Outputs<'a, 'b> {
+    head: HeadRows<'a>,
+    out: Option<&'a Shared<'b, f32>>,
+}
+
+impl Sweep for Outputs<'_, '_> {
+    #[inline(always)]
+    fn run<V: Lanes, const N: usize>(&mut self, rows: Range<usize>, tile: Tile<'_, N>) {
+        let mut recurrence = Recurrence::<V, N>::new(self.head, tile, &rows);
+        for row in rows {
+            let (_, result) = recurrence.advance::<true>(row);
+            let Some(out) = self.out else { continue };
+            let values = self.head.value_range(row);
+            // SAFETY: concurrent tasks write different heads or different rows.
+            let out = unsafe { out.part(values.start, values.len()) };
+            recurrence.tile.store(result, out);
+        }
     }
 }
 
@@ -157,89 +274,22 @@ fn run_rows_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     state: &mut [f32],
     out: Option<&Shared<'_, f32>>,
 ) {
-    let width = head.rows.heads.value_width;
-    let mut column = 0;
-    // The columns of the recurrent state are independent, so they are processed in small groups
-    // that fit into registers and the L1 cache.
-    while column < width {
-        column += LANES
-            * match (width - column) / LANES {
-                // Only SIMD levels with C > 1 have enough registers for four vectors of columns.
-                4.. if C > 1 => run_columns::<V, 4>(head, rows.clone(), column, state, out),
-                2.. => run_columns::<V, 2>(head, rows.clone(), column, state, out),
-                _ => run_columns::<V, 1>(head, rows.clone(), column, state, out),
-            };
-    }
+    let mut sweep = Outputs { head: *head, out };
+    for_each_tile::<V, C>(&mut sweep, rows, state, head.rows.heads.value_width);
 }
 
 dispatch_simd! {
     fn run_rows(head: &HeadRows<'_>, rows: Range<usize>, state: &mut [f32], out: Option<&Shared<'_, f32>>) = run_rows_body
 }
 
-/// Runs the recurrence over `rows` for `16 * N` columns of a head's state, starting at column
-/// `first`. Returns N.
-#[inline(always)]
-fn run_columns<V: Lanes, const N: usize>(
-    head: &HeadRows<'_>,
-    rows: Range<usize>,
-    first: usize,
-    state: &mut [f32],
-    out: Option<&Shared<'_, f32>>,
-) -> usize {
-    let width = head.rows.heads.value_width;
-    assert!(first + N * LANES <= width && state.len() == head.rows.heads.key_width * width);
-    let columns = |at: usize| -> [usize; N] { std::array::from_fn(|n| at + n * LANES) };
-    let state = state.as_mut_ptr().wrapping_add(first);
-    for row in rows {
-        let (q, k, v) = (head.q(row), head.k(row), &head.v(row)[first..][..N * LANES]);
-        let (decay, rate) = head.gates(row);
-        let (decay, rate) = (V::splat(decay), V::splat(rate));
-        let mut read = [V::splat(0.0); N];
-        for (i, k) in k.iter().enumerate() {
-            let k = V::splat(*k);
-            for (read, at) in read.iter_mut().zip(columns(i * width)) {
-                // SAFETY: `i` is below the key's width, and the columns are inside of the state's rows.
-                *read = k.fma(unsafe { V::load(state.add(at)) }, *read);
-            }
-        }
-        let mut update = read;
-        for (update, at) in update.iter_mut().zip(columns(0)) {
-            // SAFETY: `v` was sliced to `N * LANES` floats, and `at` is at most `(N - 1) * LANES`.
-            let v = unsafe { V::load(v.as_ptr().add(at)) };
-            *update = v.sub(update.mul(decay)).mul(rate);
-        }
-        let mut result = [V::splat(0.0); N];
-        for (i, (q, k)) in q.iter().zip(k).enumerate() {
-            let (q, k) = (V::splat(*q), V::splat(*k));
-            let both = result.iter_mut().zip(&update);
-            for ((result, update), at) in both.zip(columns(i * width)) {
-                // SAFETY: `i` is below the key width, and the assertion above keeps the columns
-                // inside the state's rows.
-                unsafe {
-                    let new = k.fma(*update, V::load(state.add(at)).mul(decay));
-                    new.store(state.add(at));
-                    *result = q.fma(new, *result);
-                }
-            }
-        }
-        let Some(out) = out else { continue };
-        // SAFETY: concurrent tasks write different heads or different rows.
-        let out = unsafe { out.part(head.value_range(row).start + first, N * LANES) };
-        for (result, at) in result.iter().zip(columns(0)) {
-            // SAFETY: `out` has `N * LANES` floats, and `at` is at most `(N - 1) * LANES`.
-            unsafe { result.store(out.as_mut_ptr().add(at)) };
-        }
-    }
-    N
-}
-
 /// One sequence of a batch: the rows that hold its new tokens, and its recurrent state.
 #[derive(Debug)]
 pub struct DeltaSequence<'a> {
     pub rows: Range<usize>,
-    /// The sequence's recurrent state, with [`DeltaHeads::state`] floats. The state is updated in
-    /// place as the tokens are processed.
+    /// The sequence's recurrent state, which is updated in place: [`DeltaHeads::state`] floats, followed by
+    /// [`DeltaHeads::saved_inputs`] floats.
     pub state: &'a mut [f32],
+    pub speculation: Speculation,
 }
 
 /// Runs the recurrence over the new tokens of several sequences, and updates each sequence's state.
@@ -254,15 +304,39 @@ pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaSequence<'_>], out: &mut [
             .all(|[before, after]| before.rows.end <= after.rows.start)
     );
     let out = Shared::new(out);
-    let rows: Vec<Range<usize>> = runs.iter().map(|run| run.rows.clone()).collect();
-    let states: Vec<_> = runs.iter_mut().map(|r| Shared::new(r.state)).collect();
-    thread_pool::for_each(rows.len() * heads.values, |task| {
-        let (run, head) = (task / heads.values, task % heads.values);
-        let state = heads.head_state();
+    let mut sequences = Vec::with_capacity(runs.len());
+    for run in runs.iter_mut() {
+        let (states, saved) = run.state.split_at_mut(heads.state());
+        let [k, v, gates] = heads.split_saved(saved).map(|floats| &*floats);
+        // The accepted tokens have had their outputs, so any query will do.
+        let saved = DeltaRows {
+            heads,
+            q: k,
+            k,
+            v,
+            gates,
+        };
+        sequences.push((&run.rows, run.speculation, Shared::new(states), saved));
+    }
+    thread_pool::for_each(sequences.len() * heads.values, |task| {
+        let (rows, speculation, states, saved) = &sequences[task / heads.values];
+        let (head, size) = (task % heads.values, heads.head_state());
         // SAFETY: each head of each sequence belongs to exactly one task.
-        let state = unsafe { states[run].part(head * state, state) };
-        input.head(head).run(rows[run].clone(), state, Some(&out));
+        let state = unsafe { states.part(head * size, size) };
+        saved.head(head).run(0..speculation.accepted, state, None);
+        let (head, certain) = (input.head(head), rows.end - speculation.tokens);
+        head.run(rows.start..certain, state, Some(&out));
+        if certain < rows.end {
+            with_scratch(size, |copy| {
+                copy.copy_from_slice(state);
+                head.run(certain..rows.end, copy, Some(&out));
+            });
+        }
     });
+    for run in runs {
+        let speculative = run.rows.end - run.speculation.tokens..run.rows.end;
+        input.save(speculative, &mut run.state[heads.state()..]);
+    }
 }
 
 /// Runs the forward pass on a packed training batch. `out` is `[rows, values * value_width]`. A
@@ -276,18 +350,29 @@ pub fn forward(input: DeltaRows<'_>, segments: &[Segment], out: &mut [f32]) {
     thread_pool::for_each(trees.len() * heads.values, |task| {
         let tree = trees[task / heads.values];
         let head = input.head(task % heads.values);
-        with_scratch(2 * heads.head_state(), |scratch| {
-            let (first, state) = scratch.split_at_mut(heads.head_state());
-            first.fill(0.0);
-            for segment in tree {
-                match segment.prompt() {
-                    None => head.run(segment.rows(), first, Some(&out)),
-                    Some(_) => {
-                        state.copy_from_slice(first);
-                        head.run(segment.rows(), state, Some(&out));
-                    }
-                }
-            }
+        with_scratch(2 * heads.head_state(), |states| {
+            each_from_the_start(tree, states, |rows, state| {
+                head.run(rows, state, Some(&out));
+            });
         });
     });
+}
+
+/// Calls `run` for a prompt and each of its completions, with the state before it, which `run` must turn
+/// into the state after it. `states` has room for two.
+fn each_from_the_start(
+    tree: &[Segment],
+    states: &mut [f32],
+    mut run: impl FnMut(Range<usize>, &mut [f32]),
+) {
+    let (of_prompt, own) = states.split_at_mut(states.len() / 2);
+    of_prompt.fill(0.0);
+    for segment in tree {
+        if segment.prompt().is_some() {
+            own.copy_from_slice(of_prompt);
+            run(segment.rows(), own);
+        } else {
+            run(segment.rows(), of_prompt);
+        }
+    }
 }

@@ -106,20 +106,54 @@ fn rows_are_those_of_the_definition() {
     }
 }
 
+fn empty_state() -> Vec<f32> {
+    vec![0.0; HEADS.state() + HEADS.saved_inputs()]
+}
+
+#[test]
+fn rejected_tokens_leave_no_trace() {
+    let given = rows(42);
+    let mut whole = vec![0.0; 42 * HEADS.value_row()];
+    forward(input(&given), &segments(), &mut whole);
+    let (mut state, mut pieces) = (empty_state(), vec![0.0; whole.len()]);
+    // Each pass begins after the accepted tokens of the one before, and so repeats the rejected ones.
+    for (rows, accepted, tokens) in [
+        (0..6, 0, 4),
+        (2..5, 0, 2),
+        (4..5, 1, 1),
+        (5..10, 1, 4),
+        (10..12, 4, 1),
+        (11..20, 0, 0),
+    ] {
+        let mut runs = [DeltaSequence {
+            rows: rows.clone(),
+            state: &mut state,
+            speculation: Speculation { accepted, tokens },
+        }];
+        advance(input(&given), &mut runs, &mut pieces);
+        let floats = rows.start * HEADS.value_row()..rows.end * HEADS.value_row();
+        assert_eq!(pieces[floats.clone()], whole[floats], "{rows:?}");
+    }
+}
+
 #[test]
 fn a_sequence_has_the_same_bits_in_pieces_and_at_every_level() {
     let given = rows(42);
     let mut whole = vec![0.0; 42 * HEADS.value_row()];
     forward(input(&given), &segments(), &mut whole);
     let mut pieces = vec![0.0; whole.len()];
-    let (mut first, mut other) = (vec![0.0; HEADS.state()], vec![0.0; HEADS.state()]);
+    let (mut first, mut other) = (empty_state(), empty_state());
     for (rows, of_other) in [
         (0..7, 40..41),
         (7..8, 41..42),
         (8..20, 42..42),
         (20..23, 42..42),
     ] {
-        let run = |rows, state| DeltaSequence { rows, state };
+        let run = |rows, state| DeltaSequence {
+            rows,
+            state,
+            speculation: Speculation::default(),
+        };
         let mut runs = [run(rows, &mut first[..]), run(of_other, &mut other[..])];
         advance(input(&given), &mut runs, &mut pieces);
     }
@@ -170,7 +204,11 @@ fn gradients_are_those_of_the_definition() {
                 given[which][at] += by;
                 loss(&given)
             };
-            let want = (moved(1e-5) - moved(-1e-5)) / 2e-5;
+            let mut want = (moved(1e-5) - moved(-1e-5)) / 2e-5;
+            // A decay's gradient is that of its logarithm.
+            if which == 3 && at % (2 * HEADS.values) < HEADS.values {
+                want *= given[which][at];
+            }
             let error = (f64::from(found[at]) - want).abs();
             assert!(
                 error < 1e-3 * (1.0 + want.abs()),
@@ -259,7 +297,8 @@ fn gates_and_their_gradient() {
         let moved = |by: f32| {
             let mut x = x;
             x[at] += by;
-            run(&x)[at]
+            let gate = run(&x)[at];
+            if at < 2 { gate.ln() } else { gate }
         };
         let slope = (moved(1e-2) - moved(-1e-2)) / 2e-2;
         assert!((d_x[at] - d[at] * slope).abs() < 1e-3, "{at}");

@@ -1,7 +1,10 @@
 //! Token mixers other than full attention: recurrent layers and sliding-window attention.
 
 use super::{bad, within};
-use crate::{error::Result, kernels::delta_net::DeltaHeads};
+use crate::{
+    error::Result,
+    kernels::delta_net::{DeltaHeads, MAX_SPECULATIVE_TOKENS},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayerKind {
@@ -40,9 +43,15 @@ impl Recurrent {
         }
     }
 
-    /// The number of floats in one layer's state for one sequence: the convolution's last inputs
-    /// and the recurrent state of each head.
+    /// The number of floats in one layer's state for one sequence: the convolution's last inputs, the
+    /// recurrent state of each head, and the inputs of speculative tokens.
     pub fn state_floats(&self, hidden: usize) -> usize {
+        let saved = self.heads.as_ref().map_or(0, DeltaHeads::saved_inputs);
+        self.updated_floats(hidden) + MAX_SPECULATIVE_TOKENS * self.channels(hidden) + saved
+    }
+
+    /// The number of those floats that each decoding pass reads and writes.
+    pub fn updated_floats(&self, hidden: usize) -> usize {
         let states = self.heads.as_ref().map_or(0, DeltaHeads::state);
         (self.conv_kernel_size - 1) * self.channels(hidden) + states
     }

@@ -7,7 +7,7 @@ use crate::{
     backend::DeviceData,
     decoder::{PassResult, SamplingPass},
     kernels::{
-        delta_net::{self, DeltaRows, DeltaSequence},
+        delta_net::{self, DeltaRows, DeltaSequence, Speculation},
         thread_pool,
     },
     kv::{KvCache, PassStates},
@@ -19,6 +19,7 @@ struct Sampling<'a> {
     cache: &'a mut KvCache,
     pass: &'a SamplingPass<'a>,
     states: &'a mut PassStates,
+    speculation: Vec<Speculation>,
 }
 
 impl Attend for Sampling<'_> {
@@ -44,32 +45,40 @@ impl Attend for Sampling<'_> {
         let places = ranges.iter().enumerate();
         let places = places.flat_map(|(which, rows)| (0..rows.len()).map(move |i| (which, i)));
         let places: Vec<(usize, usize)> = places.collect();
-        // `before` holds each sequence's convolution state, which is its last inputs before this
-        // pass.
+        // `before` holds each sequence's convolution state: its last certain inputs before this pass, and
+        // then the speculative ones.
         let mut before: Vec<&mut [f32]> = self.states.parts(&convolution.inputs).collect();
         let input = |row: usize, back: usize| {
             let (which, i) = places[row];
             let (rows, at) = match i.checked_sub(back) {
                 Some(_) => (x, row - back),
-                None => (&*before[which], seen + i - back),
+                None => (
+                    &*before[which],
+                    seen + self.speculation[which].accepted + i - back,
+                ),
             };
             Some(&rows[at * channels..][..channels])
         };
         kernel.run(input, out);
-        for (before, rows) in before.iter_mut().zip(&ranges) {
+        for ((before, rows), speculation) in before.iter_mut().zip(&ranges).zip(&self.speculation) {
             let rows = &x[rows.start * channels..rows.end * channels];
-            let new = rows.len().min(before.len());
-            before.copy_within(new.., 0);
-            let kept = before.len() - new;
-            before[kept..].copy_from_slice(&rows[rows.len() - new..]);
+            let old = (seen + speculation.accepted) * channels;
+            let len = (seen + speculation.tokens) * channels;
+            let kept = len.saturating_sub(rows.len());
+            before.copy_within(old - kept..old, 0);
+            before[kept..len].copy_from_slice(&rows[rows.len() - (len - kept)..]);
         }
     }
 
     fn run_delta_net(&mut self, states: &Range<usize>, rows: DeltaRows<'_>, out: &mut [f32]) {
         let ranges: Vec<_> = self.states.rows().collect();
         let states = self.states.parts(states);
-        let runs = ranges.into_iter().zip(states);
-        let runs = runs.map(|(rows, state)| DeltaSequence { rows, state });
+        let runs = ranges.into_iter().zip(states).zip(&self.speculation);
+        let runs = runs.map(|((rows, state), &speculation)| DeltaSequence {
+            rows,
+            state,
+            speculation,
+        });
         delta_net::advance(rows, &mut runs.collect::<Vec<_>>(), out);
     }
 }
@@ -89,6 +98,7 @@ impl CpuModel {
         let mut attend = Sampling {
             cache,
             pass,
+            speculation: states.start_pass(),
             states,
         };
         self.run(pass, &mut attend, logits)?;

@@ -252,7 +252,8 @@ impl Decoder {
         let mut prompt = self.open_prompt(&mut cache, tokens)?;
         while prompt.remaining() > 0 {
             let n = prompt.remaining().min(SCORED_ROWS);
-            let states = cache.take_states(&mut [(&mut prompt, n)], &[])?;
+            let plan = SlotPlan::default();
+            let mut states = cache.take_states(&mut [(&mut prompt, n)], &plan, &[])?;
             let every: Vec<usize> = (0..n).collect();
             let (tokens, first) = prompt.next(n);
             let rows = PassRows {
@@ -260,13 +261,12 @@ impl Decoder {
                 earlier: None,
                 wanted: &every,
                 requests: requests.get(first..first + n).unwrap_or_default(),
-                states: &states.addresses(),
+                states: &states.start_on_gpu(PassStates::start_pass),
                 drafting: 0,
             };
-            let (pages, spans) = cache.gpu_pages(&[(&prompt, n)], &SlotPlan::default())?;
+            let (pages, spans) = cache.gpu_pages(&[(&prompt, n)], &plan)?;
             model.run(pages, &spans, &rows, adapter, |f| take(f, n))?;
-            cache.keep_states(states, &mut [(&mut prompt, n)], &[]);
-            prompt.advance(n);
+            cache.end_pass(states, &mut [(&mut prompt, n)], &plan);
         }
         Ok(())
     }

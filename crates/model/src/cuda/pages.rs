@@ -8,11 +8,12 @@ use half::bf16;
 use super::{
     driver::growing::GrowingMemory,
     driver::{Buffer, Gpu},
-    passes::ahead::Lookahead,
+    passes::{ahead::Lookahead, mixers::recurrent::GpuSequenceState},
 };
 use crate::{
     backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
     kernels::attention::{Heads, NO_WINDOW, PAGE, Span},
+    kernels::delta_net::Speculation,
     kv::{KvCache, PassStates, PendingPrefill, SlotPlan},
 };
 use tina_model_files::{ModelConfig, ModelError, Result};
@@ -175,10 +176,17 @@ impl KvCache {
 }
 
 impl PassStates {
-    /// The GPU addresses of the sequences' recurrent states.
-    pub(super) fn addresses(&self) -> Vec<u64> {
-        self.values::<Buffer<f32>>()
-            .map(|values| values.at(0))
-            .collect()
+    /// Records a pass with `start`, and returns the states as its kernels need them.
+    pub(super) fn start_on_gpu(
+        &mut self,
+        start: fn(&mut Self) -> Vec<Speculation>,
+    ) -> Vec<GpuSequenceState> {
+        let speculation = start(self);
+        let states = self.values::<Buffer<f32>>().zip(speculation);
+        let state = |(values, speculation): (&Buffer<f32>, _)| GpuSequenceState {
+            address: values.at(0),
+            speculation,
+        };
+        states.map(state).collect()
     }
 }

@@ -16,11 +16,13 @@
 //! - `pool`: the page allocator, with reference counts and LRU eviction
 //! - `state`: the states of recurrent layers, which have no keys and values
 //! - `prefix`: the prefix cache, which finds pages by a hash of their tokens
+//! - `saved_states`: the recurrent states that go into the prefix cache
 
 mod ahead;
 mod pool;
 mod prefix;
 mod prompts;
+mod saved_states;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -81,6 +83,8 @@ pub struct KvCache {
     live_states: Arc<()>,
     /// See [`KvCache::expect_next_pass`].
     next_uniforms: Vec<f64>,
+    /// See [`KvCache::expect_conversations`].
+    expects_conversations: bool,
 }
 
 #[derive(Debug, Default)]
@@ -144,6 +148,7 @@ impl KvCache {
             pool: PagePool::new(storage),
             live_states: Arc::default(),
             next_uniforms: Vec::new(),
+            expects_conversations: false,
         })
     }
 
@@ -165,7 +170,7 @@ impl KvCache {
         let count = self.pool.pages.count();
         let page = self.pool.bytes().checked_div(count).unwrap_or_default();
         let held = (count - self.pool.free()) * page;
-        (held + self.state_bytes(), page)
+        (held + self.state_bytes() - self.idle_state_bytes(), page)
     }
 
     /// Lets the cache grow to `bytes` to keep cached prefixes instead of evicting them. The setting
@@ -181,7 +186,7 @@ impl KvCache {
     /// # Errors
     /// Fails if the GPU is out of memory. The cache's content is then unchanged.
     pub fn reserve(&mut self, pages: usize) -> Result<()> {
-        if self.supports_prefix_caching() {
+        if !self.has_states() {
             return self.pool.reserve(pages);
         }
         // With recurrent layers, some of the requested memory is for recurrent states, which are
@@ -191,14 +196,17 @@ impl KvCache {
         if missing == 0 {
             return Ok(());
         }
-        self.pool
-            .pages
-            .check_room(missing * self.layout.page_bytes.max(1))
+        let bytes = missing * self.layout.page_bytes.max(1);
+        self.pool.pages.check_room(bytes).or_else(|_| {
+            self.pool.evict_states(0);
+            self.pool.pages.check_room(bytes)
+        })
     }
 
     /// Releases GPU memory that no running sequence needs, for example so that training can use it.
     /// Cached prefixes in that memory are lost.
     pub fn shrink(&mut self) {
+        self.pool.evict_states(0);
         self.pool.shrink();
     }
 
@@ -290,7 +298,7 @@ impl KvCache {
         self.slots.get(slot).is_some_and(|place| !place.outdated)
     }
 
-    /// Copies the keys and values that the last pass has added to slot `from` to slot `to`, which must
+    /// Copies what the last pass has added to slot `from` to slot `to`, which must
     /// hold the same sequence without those tokens.
     ///
     /// # Errors
@@ -306,13 +314,14 @@ impl KvCache {
             self.pool.pages.copy_position(from, to)?;
             target.decoded += 1;
         }
+        target.state.clone_from(&source.state);
         target.prefix_hash = source.prefix_hash;
         target.pass_hashes.clone_from(&source.pass_hashes);
         Ok(())
     }
 
     /// Removes rejected draft tokens, which the last pass has added to `slot`. Their pages stay with
-    /// the sequence. Recurrent states can't be rolled back, so the cache must support prefix caching.
+    /// the sequence. A recurrent state can only be rolled back over draft tokens and queued passes.
     pub fn discard_last(&mut self, slot: usize, tokens: usize) {
         debug_assert!(self.supports_prefix_caching());
         let Some(place) = self.slots.get_mut(slot) else {
@@ -343,6 +352,7 @@ impl KvCache {
             let decoded = &completion[..place.decoded.min(completion.len())];
             let tokens = [&prompt.tokens[..], decoded].concat();
             self.pool.cache_prefix(&tokens, prompt.len(), &place.table);
+            self.save_final_state(place, &tokens, prompt.len());
         }
         self.release(slot);
     }

@@ -8,8 +8,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::prefix::PrefixCache;
-use crate::{backend::KvStorage, lock};
+use super::{
+    prefix::{CachedPage, PrefixCache, PrefixWithState, full_pages},
+    state::SequenceState,
+};
+use crate::{backend::KvStorage, kernels::attention::PAGE, lock};
 use tina_model_files::Result;
 
 /// The reference counts and free lists of all pages.
@@ -48,6 +51,17 @@ impl PageAllocator {
         self.ref_counts.truncate(count);
         self.free.retain(|page| !gone.contains(page));
         self.reusable.retain(|page| !gone.contains(page));
+    }
+
+    /// References pages of the prefix cache, and returns their ids.
+    fn reference(&mut self, cached: &[CachedPage]) -> Vec<u32> {
+        self.has_conversations |= cached.last().is_some_and(|page| page.sampled);
+        for page in cached {
+            self.ref_counts[page.id as usize] += 1;
+        }
+        let ref_counts = &self.ref_counts;
+        self.reusable.retain(|page| ref_counts[*page as usize] == 0);
+        cached.iter().map(|page| page.id).collect()
     }
 
     /// The number of unreferenced pages.
@@ -164,26 +178,69 @@ impl PagePool {
     /// Adds the full pages of a sequence to the prefix cache. The first `prompt` tokens are its
     /// prompt.
     pub(super) fn cache_prefix(&self, tokens: &[u32], prompt: usize, pages: &[u32]) {
-        lock(&self.allocator).prefixes.insert(tokens, prompt, pages);
+        lock(&self.allocator)
+            .prefixes
+            .insert(full_pages(tokens), prompt, pages);
+    }
+
+    /// Like [`PagePool::cache_prefix`], with a partly filled last page, and the state after all `tokens`.
+    pub(super) fn save_state(
+        &self,
+        tokens: &[u32],
+        prompt: usize,
+        pages: &[u32],
+        state: &Arc<SequenceState>,
+    ) {
+        let prefixes = &mut lock(&self.allocator).prefixes;
+        if let Some(last) = prefixes.insert(tokens, prompt, pages) {
+            prefixes.insert_state(last, state, tokens.len() > prompt);
+        }
     }
 
     /// Returns a reference to the pages that hold the longest cached prefix of `tokens`.
     pub(super) fn lease_cached_prefix(&self, tokens: &[u32]) -> Lease {
         let mut allocator = lock(&self.allocator);
         let found = allocator.prefixes.find(tokens);
-        allocator.has_conversations |= found.last().is_some_and(|page| page.sampled);
         let mut lease = self.lease();
-        for page in found {
-            allocator.ref_counts[page.id as usize] += 1;
-            lease.pages.push(page.id);
-        }
-        let PageAllocator {
-            reusable,
-            ref_counts,
-            ..
-        } = &mut *allocator;
-        reusable.retain(|page| ref_counts[*page as usize] == 0);
+        lease.pages = allocator.reference(&found);
         lease
+    }
+
+    /// Returns the number of `tokens` that have cached pages, and their longest prefix with a saved state,
+    /// if that has more than `least` tokens.
+    pub(super) fn lease_saved_state(
+        &self,
+        tokens: &[u32],
+        least: usize,
+    ) -> (usize, Option<PrefixWithState<Lease>>) {
+        let mut allocator = lock(&self.allocator);
+        let found = allocator.prefixes.find(tokens);
+        allocator.has_conversations |= found.last().is_some_and(|page| page.sampled);
+        let prefix = allocator.prefixes.find_state(tokens, &found, least);
+        let prefix = prefix.map(|prefix| {
+            let mut pages = self.lease();
+            pages.pages = allocator.reference(&prefix.pages);
+            PrefixWithState {
+                tokens: prefix.tokens,
+                pages,
+                state: prefix.state,
+            }
+        });
+        (found.len() * PAGE, prefix)
+    }
+
+    pub(super) fn has_conversations(&self) -> bool {
+        lock(&self.allocator).has_conversations
+    }
+
+    /// See [`PrefixCache::idle_states`].
+    pub(super) fn idle_states(&self) -> usize {
+        lock(&self.allocator).prefixes.idle_states()
+    }
+
+    /// See [`PrefixCache::evict_states`].
+    pub(super) fn evict_states(&self, count: usize) {
+        lock(&self.allocator).prefixes.evict_states(count);
     }
 
     /// Clears the prefix cache, and frees its unreferenced pages.

@@ -1,8 +1,8 @@
 //! Chunked prefill: prompts are computed into the KV cache a few tokens at a time.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use super::{KvCache, PromptKv};
+use super::{KvCache, PromptKv, pool::Lease};
 use crate::{backend::DeviceData, kernels::attention::PAGE, packed_rows::prefix_hashes};
 use tina_model_files::{ModelError, Result};
 
@@ -13,6 +13,8 @@ pub struct PendingPrefill {
     pub(super) kv: PromptKv,
     /// The number of tokens that are already prefilled.
     done: usize,
+    /// The numbers of tokens after which the recurrent state goes into the prefix cache.
+    pub(super) state_positions: BTreeSet<usize>,
 }
 
 impl PendingPrefill {
@@ -103,14 +105,24 @@ pub fn shared_prefix_len(prompt: &[u32], other: &[u32]) -> usize {
 
 impl KvCache {
     /// Lets `prompt` reuse the keys and values of the prefix that it has in common with `from`, if
-    /// that prefix is longer than what `prompt` has already prefilled. Full pages are shared, and
-    /// the page in which the prefix ends is copied.
+    /// that prefix is longer than what `prompt` has already prefilled. A cache with states needs
+    /// [`KvCache::reuse_state`] instead.
     pub fn reuse_prefix(&mut self, prompt: &mut PendingPrefill, from: &PromptKv) {
-        let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.kv.pages);
         let rows = shared_prefix_len(&prompt.kv.tokens, &from.tokens);
-        if rows <= prompt.done || !pool.knows(source) || self.layout.state_bytes > 0 {
-            return;
+        if rows > prompt.done && self.pool.knows(&from.pages) && !self.has_states() {
+            self.continue_from(prompt, &from.pages, rows);
         }
+    }
+
+    /// Gives `prompt` the first `rows` tokens of `source`. Full pages are shared, and the page in which they
+    /// end is copied.
+    pub(super) fn continue_from(
+        &mut self,
+        prompt: &mut PendingPrefill,
+        source: &Lease,
+        rows: usize,
+    ) {
+        let (pool, own) = (&mut self.pool, &prompt.kv.pages);
         let whole = rows / PAGE;
         let mut lease = pool.lease();
         pool.share(&mut lease, &source.pages()[..whole]);
@@ -127,7 +139,19 @@ impl KvCache {
         self.check_prompt(tokens.len())?;
         // The last token is always computed, because its logits are needed.
         let (_, before) = tokens.split_last().unwrap_or((&0, &[]));
-        let mut lease = self.pool.lease_cached_prefix(before);
+        if self.has_states() && self.supports_prefix_caching() {
+            return self.open_with_state(tokens, before);
+        }
+        let lease = self.pool.lease_cached_prefix(before);
+        self.open_after(tokens, lease)
+    }
+
+    /// Creates a prompt whose first pages are the full pages of `lease`.
+    pub(super) fn open_after(
+        &mut self,
+        tokens: &[u32],
+        mut lease: Lease,
+    ) -> Result<PendingPrefill> {
         let reused = lease.pages().len();
         for _ in reused..tokens.len().div_ceil(PAGE) {
             self.pool.take(&mut lease)?;
@@ -139,7 +163,10 @@ impl KvCache {
             last: None,
             for_training: false,
         };
-        let done = reused * PAGE;
-        Ok(PendingPrefill { kv, done })
+        Ok(PendingPrefill {
+            kv,
+            done: reused * PAGE,
+            state_positions: BTreeSet::new(),
+        })
     }
 }

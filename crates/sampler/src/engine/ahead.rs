@@ -28,7 +28,6 @@ impl Engine {
             sequence.is_some_and(|sequence| sequence.draft_limit() > 0)
         };
         matches!(self.decoder.device(), Device::Cuda(_))
-            && self.cache.supports_prefix_caching()
             && (self.drafter.is_none() || self.quiet_passes >= QUIET_PASSES)
             && plan.prompts.is_empty()
             && self.scheduler.waiting() == 0

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use tina_model::{Decoder, SampleSpec};
+use tina_model::{Decoder, KvCache, SampleSpec};
 
 use super::{Engine, EngineOptions, rows::BatchRows};
 use crate::speculation::{DraftContext, DraftRequest, Drafter, Roofline, SampledTokens};
@@ -18,13 +18,14 @@ pub(super) struct SequenceBefore {
     context: DraftContext,
 }
 
-/// Returns `None` if drafts are turned off, or if the cache has states that can't be rolled back.
+/// Returns `None` if drafts are turned off, or if the cache can't take tokens back.
 pub(super) fn new_drafter(
     decoder: &Decoder,
     options: &EngineOptions,
-    can_truncate: bool,
+    cache: &KvCache,
 ) -> Option<Drafter> {
-    if options.draft_tokens == 0 || !can_truncate {
+    let max_tokens = options.draft_tokens.min(cache.max_draft_tokens());
+    if max_tokens == 0 {
         return None;
     }
     let ridge = match decoder.gpu_bytes() {
@@ -33,7 +34,7 @@ pub(super) fn new_drafter(
     };
     let roofline = options.roofline.clone();
     let roofline = roofline.unwrap_or_else(|| Roofline::measured(ridge));
-    let mut drafter = Drafter::new(options.draft_tokens, roofline);
+    let mut drafter = Drafter::new(max_tokens, roofline);
     drafter.scope = options.draft_scope;
     Some(drafter)
 }

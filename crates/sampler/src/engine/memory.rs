@@ -164,6 +164,15 @@ impl Engine {
         self.scheduler.may_start(&kv, pages) && self.cache.reserve(next + pages).is_ok()
     }
 
+    /// Drops the saved recurrent states that don't fit beside a pass in which this many `prompts` may each
+    /// need a new one.
+    pub(super) fn evict_states(&mut self, kv: &KvUsage, prompts: usize) {
+        let needed = kv.after_next_pass() + prompts * self.cache.state_pages() * kv.page;
+        let room = |limit: usize| limit.saturating_sub(needed).min(limit / CONVERSATION_SHARE);
+        self.cache
+            .evict_states(self.scheduler.limit.kv_bytes.map(room));
+    }
+
     /// Preempts sequences until the next pass fits into memory.
     pub(super) fn preempt(&mut self) {
         let mut kv = self.kv_usage();

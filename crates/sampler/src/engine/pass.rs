@@ -90,7 +90,9 @@ impl Engine {
     /// Runs the forward pass that the scheduler plans, and returns the number of sampled tokens.
     pub(super) fn pass(&mut self) -> u64 {
         let prompts = self.prompts.rows_to_compute(&mut self.cache);
-        let batch = (self.scheduler).schedule(&self.kv_usage().sequences, &prompts);
+        let kv = self.kv_usage();
+        let batch = self.scheduler.schedule(&kv.sequences, &prompts);
+        self.evict_states(&kv, batch.prompts.len());
         if batch == PassPlan::default() {
             return 0;
         }

@@ -73,21 +73,52 @@ impl PromptCache {
     /// Returns how many tokens of each pending prompt the next forward pass may prefill. The count
     /// is 0 for a prompt that is waiting for another prompt to compute their shared prefix.
     pub(super) fn rows_to_compute(&mut self, cache: &mut KvCache) -> Vec<usize> {
-        let mut rows = vec![0; self.pending.len()];
-        for which in 0..rows.len() {
-            if self.reuse_prefix(which, cache) {
-                rows[which] = self.pending[which].rows.remaining();
+        let mut is_ready = vec![true; self.pending.len()];
+        if cache.supports_prefix_caching() {
+            for (which, is_ready) in is_ready.iter_mut().enumerate() {
+                *is_ready = if cache.has_states() {
+                    self.reuse_state(which, cache)
+                } else {
+                    self.reuse_prefix(which, cache)
+                };
             }
         }
-        rows
+        let rows = |(prompt, is_ready): (&PendingPrompt, bool)| {
+            if is_ready { prompt.rows.next_rows() } else { 0 }
+        };
+        self.pending.iter().zip(is_ready).map(rows).collect()
+    }
+
+    /// Does the job of [`PromptCache::reuse_prefix`] for recurrent layers. The first prompt to reach the end of
+    /// a shared prefix saves its state there.
+    fn reuse_state(&mut self, which: usize, cache: &mut KvCache) -> bool {
+        let (before, rest) = self.pending.split_at_mut(which);
+        let Some(PendingPrompt { request, rows }) = rest.first_mut() else {
+            return true;
+        };
+        let shared =
+            |other: &Request| shared_prefix_len(&request.prompt, &other.prompt) / PAGE * PAGE;
+        let others = (self.prefilled.iter().map(|prompt| &prompt.request))
+            .chain(before.iter().map(|open| &open.request));
+        let longest = others.map(|other| shared(other)).max().unwrap_or_default();
+        if longest < rows.computed() + PAGE {
+            return true;
+        }
+        let is_on_the_way = |open: &&mut PendingPrompt| {
+            shared(&open.request) == longest && open.rows.computed() < longest
+        };
+        if let Some(open) = before.iter_mut().find(is_on_the_way) {
+            open.rows.save_state_at(longest);
+            return false;
+        }
+        cache.reuse_state(rows);
+        rows.save_state_at(longest);
+        true
     }
 
     /// Reuses the cached prefix of another prompt, if that saves at least a page. Returns false if
     /// the other prompt has not computed the prefix yet.
     fn reuse_prefix(&mut self, which: usize, cache: &mut KvCache) -> bool {
-        if !cache.supports_prefix_caching() {
-            return true;
-        }
         let (before, rest) = self.pending.split_at_mut(which);
         let Some(PendingPrompt { request, rows }) = rest.first_mut() else {
             return true;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use tina_model::{Decoder, KvCache, SampleSpec};
+use tina_model::{Decoder, Device, KvCache, SampleSpec};
 
 use crate::{scheduler::PassPlan, sequence::Sequence};
 
@@ -30,8 +30,8 @@ pub(super) struct BatchRows {
 }
 
 impl BatchRows {
-    /// Assigns a row to each sequence. If the decoder can branch several sequences from one KV
-    /// cache, decoding sequences with identical tokens share a row. This saves work, because
+    /// Assigns a row to each sequence. On a CPU,
+    /// decoding sequences with identical tokens share a row. This saves work, because
     /// completions of one prompt often start the same way and then have the same next-token
     /// distribution.
     pub(super) fn new(
@@ -45,7 +45,7 @@ impl BatchRows {
             sequences: Vec::with_capacity(plan.sequences.len()),
         };
         let mut row_by_text = HashMap::new();
-        let can_share = decoder.supports_branches() && cache.supports_prefix_caching();
+        let can_share = matches!(decoder.device(), Device::Cpu);
 
         for &(slot, count) in &plan.sequences {
             let Some(sequence) = &sequences[slot] else {

@@ -6,6 +6,7 @@ mod gpu;
 mod grammar;
 mod memory;
 mod pauses;
+mod recurrent;
 mod swap;
 mod turns;
 
@@ -15,12 +16,14 @@ use tina_model::Distribution;
 use tina_proto::v1::{Completion, FinishReason, PolicyVersion, SamplingParams};
 
 use super::*;
-use crate::testing::{LONGEST, Letters, VOCAB, adapter, decoder, options};
+use crate::testing::{LONGEST, Letters, VOCAB, adapter, adapter_of, decoder, options};
 
 struct EngineFixture {
     engine: Engine,
     version: PolicyVersion,
     events: Vec<Event>,
+    /// Checks an invariant.
+    after_step: Box<dyn Fn(&Engine)>,
 }
 
 /// Builds a prompt whose first token depends on `id`, so that requests share no prefix.
@@ -39,13 +42,14 @@ impl EngineFixture {
             engine: Engine::new(Arc::clone(decoder), options).unwrap(),
             version: PolicyVersion::default(),
             events: Vec::new(),
+            after_step: Box::new(|_| {}),
         };
         fixture.load(0.05);
         fixture
     }
 
     fn load(&mut self, shift: f64) {
-        let adapter = adapter(1, shift);
+        let adapter = adapter_of(self.engine.decoder.config(), 1, shift);
         self.version = adapter.version().clone();
         self.engine.load_adapter(adapter);
         self.finish();
@@ -87,6 +91,7 @@ impl EngineFixture {
 
     fn step(&mut self) {
         self.events.extend(self.engine.step());
+        (self.after_step)(&self.engine);
     }
 
     fn finish(&mut self) {

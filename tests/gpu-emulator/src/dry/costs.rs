@@ -108,6 +108,7 @@ pub(super) fn kernel_cost(args: &Arguments<'_>, memory: &mut Memory) -> Result<O
         // Gated DeltaNet.
         "delta_net_conv" => bytes(8.0 * int(3) * channels()),
         "gated_delta_rule" => delta_rule(args, memory)?,
+        "delta_net_save_inputs" => bytes(8.0 * grid_x * grid_y * DELTA_HEAD_DIM),
         "gated_rms_norm" => matmul_input(args, 8.0),
         "gated_rms_norm_backward" => bytes(16.0 * int(9) * int(10) * DELTA_HEAD_DIM),
         "gated_delta_rule_backward" => delta_rule_backward(args, memory)?,
@@ -307,7 +308,7 @@ impl DeltaWork {
             sequences: 0.0,
             rows: 0.0,
         };
-        for [_, count, _, prompt_len, _, _] in sequences {
+        for [_, count, _, prompt_len, _, _, _, _] in sequences {
             if count > 0 && (prompt_len > 0) == wants_completions {
                 work.sequences += heads;
                 work.rows += heads * f64::from(count);

@@ -25,7 +25,7 @@ use tina_model_files::{
 #[derive(Debug)]
 pub(crate) struct CpuDeltaNet {
     pub(crate) heads: DeltaHeads,
-    /// The range of a sequence's recurrent state that holds this layer's heads.
+    /// The range of a sequence's recurrent state that holds this layer's heads, and their saved inputs.
     pub(crate) states: Range<usize>,
     /// The convolutions of queries, keys and values.
     pub(crate) convolutions: [CpuConvolution; 3],

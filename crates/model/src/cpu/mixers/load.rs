@@ -5,7 +5,7 @@ use crate::{
     attention::Attention,
     cpu::{CpuLinear, Matrix},
     kernels::{
-        delta_net::{Convolution, DeltaHeads},
+        delta_net::{Convolution, DeltaHeads, MAX_SPECULATIVE_TOKENS},
         matmul::WeightFormat,
     },
     load::{Loader, RmsNorm},
@@ -77,7 +77,7 @@ impl Loader<'_> {
         });
         Ok(CpuDeltaNet {
             heads,
-            states: end..end + heads.state(),
+            states: end..end + heads.state() + heads.saved_inputs(),
             convolutions,
             output_gate: linear(&weights.output_gate, heads.value_row()),
             gates: linear(&weights.gates, 2 * heads.values),
@@ -93,6 +93,6 @@ impl Loader<'_> {
 /// Wraps a convolution whose last inputs are stored at offset `state` in a sequence's recurrent
 /// state.
 fn convolution(kernel: Convolution, state: usize) -> CpuConvolution {
-    let inputs = state..state + kernel.history() * kernel.channels();
+    let inputs = state..state + (kernel.history() + MAX_SPECULATIVE_TOKENS) * kernel.channels();
     CpuConvolution { kernel, inputs }
 }

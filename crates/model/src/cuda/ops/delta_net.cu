@@ -31,19 +31,38 @@ gated_delta_rule(DeltaNetArgs net, float* out, float* checkpoints, float* retrie
     float* const stored = sequence.state + net.state_offset + slice.start();
     StateColumn state;
     load(state, stored);
-    for (int i = 0; i < sequence.count; i++) {
+    const int certain = sequence.count - sequence.speculative;
+    for (int i = -sequence.accepted; i < sequence.count; i++) {
         const int row = sequence.first + i;
+        if (i == certain) store(state, stored);
         if (checkpoints && i % CHECKPOINT_INTERVAL == 0)
             store(state, checkpoints + checkpoint_offset(net, blockIdx.y, i) + slice.start());
-        const DeltaToken token(net, slice, row);
+        const DeltaToken token(
+            net, slice, i < 0 ? DeltaInputs::saved(net, sequence, sequence.accepted + i) : DeltaInputs::of_row(net, row));
         const float state_k = state_matvec(state, token.key, parts[0]);
         update_state(state, token, token.update(state_k));
         const float state_q = state_matvec(state, token.query, parts[1]);
+        if (i < 0) continue;
         const size_t index = ((size_t)row * net.value_heads + slice.head) * DELTA_HEAD_DIM + slice.column;
         if (threadIdx.x < 32) out[index] = state_q;
         if (retrieved && threadIdx.x < 32) retrieved[index] = state_k;
     }
-    if (!completions) store(state, stored);
+    if (!completions && certain == sequence.count) store(state, stored);
+}
+
+// Saves the inputs of each sequence's speculative tokens. `gated_delta_rule` can't, because its other blocks may still
+// be reading those of the previous pass.
+//
+// Grid: (saved floats of a token / 128, sequences), 128 threads.
+KERNEL(128, 8)
+delta_net_save_inputs(DeltaNetArgs net) {
+    const SequenceRows sequence = net.sequences[blockIdx.y];
+    const int index = blockIdx.x * 128 + threadIdx.x, gate = index - net.saved_gates();
+    if (index >= net.saved_floats()) return;
+    for (int i = 0; i < sequence.speculative; i++) {
+        const DeltaInputs inputs = DeltaInputs::of_row(net, sequence.first + sequence.count - sequence.speculative + i);
+        net.saved_token(sequence, i)[index] = gate < 0 ? inputs.keys[index] : inputs.gates[gate];
+    }
 }
 
 // Computes rms_norm(x) * silu(gate) for each head, the input of the output projection. `gates` is [rows, stride].

@@ -21,6 +21,30 @@ struct DeltaNetArgs {
     int state_offset;  // This is the layer's offset in a sequence's recurrent state.
 
     __device__ int channels() const { return (2 * key_heads + value_heads) * DELTA_HEAD_DIM; }
+    __device__ int key_row() const { return key_heads * DELTA_HEAD_DIM; }
+
+    // A speculative token's keys, values and gates are saved after the states of all heads.
+    __device__ int saved_gates() const { return channels() - key_row(); }
+    __device__ int saved_floats() const { return saved_gates() + 2 * value_heads; }
+    __device__ float* saved_token(const SequenceRows& sequence, int index) const {
+        return sequence.state + state_offset + value_heads * DELTA_HEAD_DIM * DELTA_HEAD_DIM + index * saved_floats();
+    }
+};
+
+// Where the inputs of one token are, for all heads. The values follow the keys.
+struct DeltaInputs {
+    const float *queries, *keys, *gates;
+
+    __device__ static DeltaInputs of_row(const DeltaNetArgs& net, int row) {
+        const float* const x = net.x + (size_t)row * net.channels();
+        return {x, x + net.key_row(), net.gates + (size_t)row * net.stride};
+    }
+
+    // A saved token has had its output, so any query will do.
+    __device__ static DeltaInputs saved(const DeltaNetArgs& net, const SequenceRows& sequence, int index) {
+        const float* const keys = net.saved_token(sequence, index);
+        return {keys, keys, keys + net.saved_gates()};
+    }
 };
 
 // The part of a head's state that this thread holds: 32 rows of one column.
@@ -54,10 +78,13 @@ struct DeltaToken {
     float query[STATE_TILE], key[STATE_TILE];  // These are the dimensions of this thread's rows.
     float value, decay, beta;
 
-    __device__ DeltaToken(const DeltaNetArgs& net, const StateSlice& slice, int row) {
-        const float* const x = net.x + (size_t)row * net.channels() + slice.first_row;
-        const float4* const q = (const float4*)(x + slice.head * net.key_heads / net.value_heads * DELTA_HEAD_DIM);
-        const float4* const k = q + net.key_heads * DELTA_HEAD_DIM / 4;
+    __device__ DeltaToken(const DeltaNetArgs& net, const StateSlice& slice, int row)
+        : DeltaToken(net, slice, DeltaInputs::of_row(net, row)) {}
+
+    __device__ DeltaToken(const DeltaNetArgs& net, const StateSlice& slice, DeltaInputs inputs) {
+        const int first = slice.head * net.key_heads / net.value_heads * DELTA_HEAD_DIM + slice.first_row;
+        const float4* const q = (const float4*)(inputs.queries + first);
+        const float4* const k = (const float4*)(inputs.keys + first);
 #pragma unroll
         for (int i = 0; i < STATE_TILE / 4; i++) {
             const float4 a = k[i], b = q[i];
@@ -70,8 +97,8 @@ struct DeltaToken {
             query[4 * i + 2] = b.z;
             query[4 * i + 3] = b.w;
         }
-        value = x[(2 * net.key_heads + slice.head) * DELTA_HEAD_DIM + slice.column - slice.first_row];
-        const float* const gates = net.gates + (size_t)row * net.stride + slice.head;
+        value = inputs.keys[net.key_row() + slice.head * DELTA_HEAD_DIM + slice.column];
+        const float* const gates = inputs.gates + slice.head;
         decay = fast_exp2(-net.decay[slice.head] * softplus(gates[0] + net.decay[net.value_heads + slice.head]));
         beta = sigmoid(gates[net.value_heads]);
     }

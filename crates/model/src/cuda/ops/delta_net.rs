@@ -26,6 +26,7 @@ kernels! {
     GatedDeltaRule for ["gated_delta_rule"] {
         net: DeltaNetArgs, out: u64, checkpoints: u64, retrieved: u64, completions: i32,
     }
+    DeltaNetSaveInputs for ["delta_net_save_inputs"] { net: DeltaNetArgs }
     GatedRmsNorm for ["gated_rms_norm"] {
         head_outputs: u64, norm: u64, eps: f32, gates: u64, stride: i32, positions: u64, out: LinearInput,
     }
@@ -64,6 +65,16 @@ impl DeltaNetConv {
 impl GatedDeltaRule {
     pub(crate) fn launch(&self, gpu: &Gpu, rows: usize, sequences: usize) -> Result<()> {
         gpu.launch("gated_delta_rule", self, self.net.launch(rows, sequences))
+    }
+}
+
+impl DeltaNetSaveInputs {
+    pub(crate) fn launch(&self, gpu: &Gpu, sequences: usize) -> Result<()> {
+        let heads = (self.net.key_heads + self.net.value_heads) as usize;
+        let blocks = heads + (2 * self.net.value_heads as usize).div_ceil(DELTA_HEAD_DIM);
+        let work = Work::bytes(8 * sequences * blocks * DELTA_HEAD_DIM);
+        let launch = Launch::new([blocks, sequences, 1], 128, work);
+        gpu.launch("delta_net_save_inputs", self, launch)
     }
 }
 

@@ -9,6 +9,9 @@ struct SequenceRows {
     // In training, a completion continues from the state of the prompt that has these rows.
     int prompt, prompt_count;
     float* state;
+    // The state leaves out the last `speculative` rows, whose inputs are saved beside it. The next pass first takes in
+    // those that were `accepted`.
+    int accepted, speculative;
 };
 
 __device__ inline float4 operator*(float4 a, float4 b) { return {a.x * b.x, a.y * b.y, a.z * b.z, a.w * b.w}; }
@@ -39,14 +42,15 @@ struct CausalConv1d {
     const int2* positions;  // [rows]: x is the position, or -1 for padding, and y is the sequence
     const SequenceRows* sequences;
     int stride, channels, kernel_size;
-    int state_offset;  // This locates the last inputs [kernel_size - 1, channels] in a sequence's state.
+    // This locates the last inputs [kernel_size - 1, channels] in a sequence's state. The speculative ones follow.
+    int state_offset;
 
     // Returns the input `lag` tokens before `row`, which may be one past the end of the sequence.
     __device__ const float* input(const SequenceRows& sequence, int row, int lag) const {
         const int index = row - lag - sequence.first, in_prompt = index + sequence.prompt_count;
         if (index >= 0) return x + (size_t)(row - lag) * stride;
         if (in_prompt >= 0) return x + (size_t)(sequence.prompt + in_prompt) * stride;
-        return sequence.state + state_offset + (kernel_size - 1 + in_prompt) * channels;
+        return sequence.state + state_offset + (kernel_size - 1 + sequence.accepted + in_prompt) * channels;
     }
 
     __device__ float4 weights(int lag, int column) const {

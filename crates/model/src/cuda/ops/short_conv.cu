@@ -6,13 +6,14 @@
 // Grid: (channels / 128, sequences), 128 threads.
 KERNEL(128, 8)
 conv_state_update(CausalConv1d conv) {
-    const int channel = blockIdx.x * 128 + threadIdx.x, kernel_size = conv.kernel_size;
+    const int channel = blockIdx.x * 128 + threadIdx.x;
     const SequenceRows sequence = conv.sequences[blockIdx.y];
     if (channel >= conv.channels || sequence.count == 0) return;
     float* const dst = sequence.state + conv.state_offset + channel;
     // The state shifts in place, so this order reads each old input before overwriting it.
-    for (int i = 0; i < kernel_size - 1; i++)
-        dst[i * conv.channels] = conv.input(sequence, sequence.first + sequence.count, kernel_size - 1 - i)[channel];
+    const int inputs = conv.kernel_size - 1 + sequence.speculative;
+    for (int i = 0; i < inputs; i++)
+        dst[i * conv.channels] = conv.input(sequence, sequence.first + sequence.count, inputs - i)[channel];
 }
 
 // LFM2's short convolution is c * conv(b * x), where `projected` [rows, 3 * width] holds b, c and x. This kernel writes

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use tina_model_files::Result;
 
 use super::{
+    mixers::recurrent::GpuSequenceState,
     token_sampling::{PassOutput, decode_sampled},
     workspace::Step,
 };
@@ -21,7 +22,7 @@ use crate::{
     },
     decoder::SamplingPass,
     kernels::distribution::{AllowedTokens, SampleSpec, Sampled},
-    kv::{KvCache, SlotPlan},
+    kv::{KvCache, PassStates, SlotPlan},
     lock,
 };
 
@@ -49,6 +50,15 @@ struct QueuedPass {
     adapter: Option<Arc<CudaAdapter>>,
     /// The input token of each row, and how the next one is sampled.
     rows: Vec<(u32, SampleSpec)>,
+}
+
+/// The inputs of a pass in which each sequence decodes one token. See [`PassRows`].
+#[derive(Clone, Copy)]
+struct DecodeInputs<'a> {
+    tokens: &'a [u32],
+    earlier: Option<&'a Buffer<i32>>,
+    specs: &'a [SampleSpec],
+    states: &'a [GpuSequenceState],
 }
 
 /// What a KV cache remembers between two passes.
@@ -95,6 +105,7 @@ impl CudaModel {
         &self,
         cache: &mut KvCache,
         pass: &SamplingPass<'_>,
+        states: &mut PassStates,
     ) -> Result<Option<Vec<Sampled>>> {
         let next_uniforms = cache.take_next_uniforms();
         let adapter = pass
@@ -119,12 +130,17 @@ impl CudaModel {
         cache.forget_queued_rows();
 
         let Some(specs) = specs else { return Ok(None) };
-        let queues_next = next_uniforms.len() == specs.len() && cache.supports_prefix_caching();
+        let queues_next = next_uniforms.len() == specs.len();
         let (mut results, rows) = match found {
             Some(found) => found,
             None if queues_next => {
-                let results =
-                    self.start(cache, pass.slots, &pass.tokens, None, specs, pass.adapter)?;
+                let inputs = DecodeInputs {
+                    tokens: &pass.tokens,
+                    earlier: None,
+                    specs,
+                    states: &states.start_on_gpu(PassStates::start_pass),
+                };
+                let results = self.start(cache, pass.slots, &inputs, pass.adapter)?;
                 (results, (0..specs.len()).collect())
             }
             None => return Ok(None),
@@ -139,7 +155,7 @@ impl CudaModel {
             specs.iter().zip(next_uniforms).map(with_uniform).collect();
         let mut next = None;
         if queues_next {
-            next = self.start_next(cache, pass, &results, &rows, &next_specs)?;
+            next = self.start_next(cache, pass, states, &results, &rows, &next_specs)?;
         }
 
         let all = decode_sampled(results.on_host.values()?);
@@ -193,6 +209,7 @@ impl CudaModel {
         &self,
         cache: &mut KvCache,
         pass: &SamplingPass<'_>,
+        states: &mut PassStates,
         earlier: &Results,
         rows: &[usize],
         specs: &[SampleSpec],
@@ -201,19 +218,19 @@ impl CudaModel {
             return Ok(None);
         };
         let rows: Vec<u32> = rows.iter().map(|row| *row as u32).collect();
-        match self.start(
-            cache,
-            &plan,
-            &rows,
-            Some(&earlier.on_gpu),
+        let inputs = DecodeInputs {
+            tokens: &rows,
+            earlier: Some(&earlier.on_gpu),
             specs,
-            pass.adapter,
-        ) {
+            states: &states.start_on_gpu(PassStates::start_queued_pass),
+        };
+        match self.start(cache, &plan, &inputs, pass.adapter) {
             Ok(results) => {
                 cache.mark_queued(&plan);
                 Ok(Some(results))
             }
-            Err(error) if error.is_out_of_memory() => Ok(None),
+            // A pass that fails may have updated the recurrent states of some layers.
+            Err(error) if error.is_out_of_memory() && !cache.has_states() => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -223,11 +240,15 @@ impl CudaModel {
         &self,
         cache: &mut KvCache,
         plan: &SlotPlan,
-        tokens: &[u32],
-        earlier: Option<&Buffer<i32>>,
-        specs: &[SampleSpec],
+        inputs: &DecodeInputs<'_>,
         adapter: Option<&Adapter>,
     ) -> Result<Results> {
+        let DecodeInputs {
+            tokens,
+            earlier,
+            specs,
+            states,
+        } = *inputs;
         let words = 2 * cache.slots();
         let mut results = match lookahead(cache)?.spare.pop() {
             Some(results) => results,
@@ -244,7 +265,7 @@ impl CudaModel {
             earlier,
             wanted: &Vec::from_iter(0..tokens.len()),
             requests: &requests,
-            states: &[],
+            states,
             drafting: 0,
         };
         let (pages, spans) = cache.gpu_pages(&[], plan)?;

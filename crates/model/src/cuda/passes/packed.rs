@@ -7,7 +7,7 @@ use crate::cuda::{
     passes::workspace::{Addresses, Step, prefill_tiles},
 };
 use crate::{
-    cuda::passes::mixers::recurrent::encode_sequence,
+    cuda::passes::mixers::recurrent::{GpuSequenceState, encode_sequence},
     kernels::attention::{Heads, PAGE, Segment},
     packed_rows::PackedRows,
 };
@@ -69,11 +69,16 @@ fn sequences(segments: &[Segment], state: impl Fn(usize) -> u64) -> Vec<i32> {
         prompts += usize::from(count == 0);
         encode_sequence(
             [segment.start, segment.len, prompt, count],
-            state(prompts - 1),
+            GpuSequenceState {
+                address: state(prompts - 1),
+                ..GpuSequenceState::default()
+            },
         )
     });
     // An empty entry marks the end of the list.
-    sequences.chain(encode_sequence([0; 4], 0)).collect()
+    sequences
+        .chain(encode_sequence([0; 4], GpuSequenceState::default()))
+        .collect()
 }
 
 /// Uploads several lists in one buffer. Returns the buffer and the address of each list.

@@ -7,6 +7,7 @@ use tina_model_files::Result;
 
 use super::{
     forward::{Attended, CudaPass},
+    mixers::recurrent::GpuSequenceState,
     token_sampling::{self, PassOutput},
     workspace::Step,
 };
@@ -30,8 +31,8 @@ pub(crate) struct PassRows<'a> {
     /// For each of the last `requests.len()` rows in `wanted`, whether to sample a token or compute
     /// a given token's log-prob.
     pub(crate) requests: &'a [RowRequest],
-    /// The address of each sequence's state, if the model has recurrent layers.
-    pub(crate) states: &'a [u64],
+    /// Each sequence's state, if the model has recurrent layers.
+    pub(crate) states: &'a [GpuSequenceState],
     /// The number of sequences at the end of the pass that decode although they may have several
     /// rows, which are draft tokens.
     pub(crate) drafting: usize,

@@ -115,10 +115,10 @@ impl CudaModel {
         &self,
         cache: &mut KvCache,
         pass: &SamplingPass<'_>,
-        states: &PassStates,
+        states: &mut PassStates,
         logits: &mut Vec<f32>,
     ) -> Result<PassResult> {
-        if let Some(sampled) = self.decode_ahead(cache, pass)? {
+        if let Some(sampled) = self.decode_ahead(cache, pass, states)? {
             return Ok(PassResult {
                 prompts: Vec::new(),
                 slots: Some(sampled),
@@ -137,7 +137,7 @@ impl CudaModel {
             earlier: None,
             wanted: &pass.ends,
             requests: &requests,
-            states: &states.addresses(),
+            states: &states.start_on_gpu(PassStates::start_pass),
             drafting: pass.drafting,
         };
         self.run(pages, &spans, &rows, pass.adapter, |found| {

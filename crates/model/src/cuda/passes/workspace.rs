@@ -22,7 +22,7 @@ use crate::cuda::{
     },
 };
 use crate::{
-    cuda::passes::mixers::recurrent::{RecurrentRows, encode_sequence},
+    cuda::passes::mixers::recurrent::{GpuSequenceState, RecurrentRows, encode_sequence},
     kernels::{
         attention::{Heads, PAGE, Span},
         distribution::AllowedTokens,
@@ -239,13 +239,14 @@ fn append_page_tables(spans: &[Span<'_>], table: usize, layers: usize, inputs: &
 }
 
 /// The size of the struct `SequenceRows` in `recurrent.cuh`, in 32-bit words.
-const SEQUENCE_WORDS: usize = 6;
+const SEQUENCE_WORDS: usize = 8;
 
 /// Encodes the sequences of a pass for the recurrent kernels. `states` is empty if the model has no
 /// recurrent layers.
-fn encode_sequences(spans: &[Span<'_>], states: &[u64]) -> Vec<i32> {
-    let encode =
-        |(span, state): (&Span<'_>, &u64)| encode_sequence([span.start, span.len, 0, 0], *state);
+fn encode_sequences(spans: &[Span<'_>], states: &[GpuSequenceState]) -> Vec<i32> {
+    let encode = |(span, state): (&Span<'_>, &GpuSequenceState)| {
+        encode_sequence([span.start, span.len, 0, 0], *state)
+    };
     let mut words: Vec<i32> = spans.iter().zip(states).flat_map(encode).collect();
     // Padding with empty sequences keeps the number of distinct CUDA graphs low.
     words.resize(padded(states.len()) * SEQUENCE_WORDS, 0);

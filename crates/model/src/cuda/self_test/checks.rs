@@ -247,9 +247,6 @@ impl Pair {
 
     /// Verifies two draft tokens of each sequence, rejects the second, and decodes on from there.
     fn speculative_decoding(&mut self) -> Result<f32> {
-        if !self.reference.cache.supports_prefix_caching() {
-            return Ok(0.0);
-        }
         self.compare(|side| {
             let verified = side.decode_greedily(3)?;
             for slot in 0..PROMPT_OF_SLOT.len() {
@@ -262,9 +259,6 @@ impl Pair {
     /// A pass that was queued before its tokens were known must equal one that is given these tokens.
     fn queued_decoding(&mut self) -> Result<f32> {
         let side = &mut self.gpu;
-        if !side.cache.supports_prefix_caching() {
-            return Ok(0.0);
-        }
         let sequences = PROMPT_OF_SLOT.len();
         // A pass is only queued if the pages for it are there already.
         side.cache.reserve(2 * sequences)?;

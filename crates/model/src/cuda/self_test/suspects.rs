@@ -18,7 +18,11 @@ use crate::{
 
 /// These kernels leave a recurrent state for the next pass, so a correct result in one check doesn't
 /// clear them.
-const STATE_WRITERS: [&str; 2] = ["conv_state_update", "gated_delta_rule"];
+const STATE_WRITERS: [&str; 3] = [
+    "conv_state_update",
+    "delta_net_save_inputs",
+    "gated_delta_rule",
+];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {

@@ -2,7 +2,7 @@
 
 use tina_gpu_emulator::with_gpu;
 
-use super::{super::tests as all, drafts, grammar, memory, swap, turns};
+use super::{super::tests as all, drafts, grammar, memory, recurrent, swap, turns};
 
 macro_rules! on_gpu {
     ($($file:ident::$test:ident)*) => {$(
@@ -25,6 +25,8 @@ macro_rules! slow_on_gpu {
 }
 
 slow_on_gpu! {
+    slow_drafts_change_no_bit_of_a_recurrent_model = recurrent::drafts_change_no_bit
+    slow_a_recurrent_model_computes_only_the_new_tokens_of_a_turn = recurrent::a_turn_computes_only_its_new_tokens
     slow_completions_are_the_same_whenever_prompts_come_long_or_short =
         all::completions_are_the_same_whenever_prompts_come_long_or_short
     slow_drafts_change_no_token_and_no_log_prob =

@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{grammar::letters, *};
 
 /// With so high a ridge, the engine drafts whatever it can.
-fn drafting(options: EngineOptions) -> EngineOptions {
+pub(super) fn drafting(options: EngineOptions) -> EngineOptions {
     EngineOptions {
         draft_tokens: 5,
         roofline: Some(Roofline::fixed(1000.0)),
@@ -68,16 +68,20 @@ fn sample_drawn(
 
 #[test]
 pub(super) fn drafts_change_no_token_and_no_log_prob() {
-    let decoder = decoder();
-    let grammars = Arc::new(GrammarCompiler::new(&letters(&decoder)));
+    compare_with_and_without_drafts(&decoder(), 3);
+}
+
+pub(super) fn compare_with_and_without_drafts(decoder: &Arc<Decoder>, gpu_seeds: u64) {
+    let grammars = Arc::new(GrammarCompiler::new(&letters(decoder)));
     let page = {
-        let mut fixture = EngineFixture::new(&decoder, 1);
+        let mut fixture = EngineFixture::new(decoder, 1);
         fixture.sample(0, &[0], params(2));
         fixture.finish();
-        fixture.engine.cache.pages_held().1
+        let cache = &fixture.engine.cache;
+        cache.pages_held().1 * (1 + cache.state_pages())
     };
     // The emulated GPU is slow.
-    let seeds = if tina_gpu_emulator::has_gpu() { 3 } else { 150 };
+    let seeds = if tina_gpu_emulator::has_gpu() { gpu_seeds } else { 150 };
     let (mut drafted, mut accepted, mut passes) = (0, 0, [0, 0]);
     for seed in 0..seeds {
         let plain = EngineOptions {
@@ -86,8 +90,8 @@ pub(super) fn drafts_change_no_token_and_no_log_prob() {
             kv_bytes: (seed % 3 == 2).then_some(8 * page),
             ..options(1 + seed as usize * 5 % 8)
         };
-        let (expected, without) = sample_drawn(&decoder, plain.clone(), seed);
-        let (found, with) = sample_drawn(&decoder, drafting(plain), seed);
+        let (expected, without) = sample_drawn(decoder, plain.clone(), seed);
+        let (found, with) = sample_drawn(decoder, drafting(plain), seed);
         assert_eq!(found, expected, "seed {seed}");
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         assert_eq!(count(&with.tokens), count(&without.tokens));

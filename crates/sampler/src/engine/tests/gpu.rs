@@ -98,7 +98,7 @@ fn slow_sampling_recovers_from_any_failed_allocation() -> Result<(), String> {
     })
 }
 
-fn launches_of(kernel: &str) -> usize {
+pub(super) fn launches_of(kernel: &str) -> usize {
     let all = launched().unwrap();
     all.iter().filter(|(name, _)| name == kernel).count()
 }

@@ -6,19 +6,19 @@ use super::{
 };
 
 /// The number of tokens that each turn adds to the conversation before its completion.
-const NEW_TOKENS: u32 = 21;
+pub(super) const NEW_TOKENS: u32 = 21;
 
 /// The tokens of each running conversation, by id.
-struct Conversations(BTreeMap<u64, Vec<u32>>);
+pub(super) struct Conversations(pub(super) BTreeMap<u64, Vec<u32>>);
 
 impl Conversations {
-    fn new(count: u64) -> Self {
+    pub(super) fn new(count: u64) -> Self {
         Self((0..count).map(|id| (id, Vec::new())).collect())
     }
 
     /// Samples the next turn of every conversation. Returns the completions and the number of
     /// prefilled rows.
-    fn turn(&mut self, fixture: &mut EngineFixture) -> (Completions, u64) {
+    pub(super) fn turn(&mut self, fixture: &mut EngineFixture) -> (Completions, u64) {
         let computed = fixture.engine.gauges();
         let computed = || computed.prompt_tokens.load(Ordering::Relaxed);
         let before = computed();
@@ -40,7 +40,11 @@ impl Conversations {
 
 /// Samples each turn on a fresh engine, so nothing is cached. Returns the completions and prefilled
 /// rows per turn.
-fn without_reuse(decoder: &Arc<Decoder>, count: u64, turns: usize) -> Vec<(Completions, u64)> {
+pub(super) fn without_reuse(
+    decoder: &Arc<Decoder>,
+    count: u64,
+    turns: usize,
+) -> Vec<(Completions, u64)> {
     let mut conversations = Conversations::new(count);
     let turn = |_| conversations.turn(&mut EngineFixture::with(decoder, long(8)));
     (0..turns).map(turn).collect()

@@ -11,23 +11,42 @@ use crate::{
     cuda::{
         driver::{Buffer, Gpu},
         ops::{
-            delta_net::{DELTA_HEAD_DIM, DeltaNetArgs, DeltaNetConv, GatedDeltaRule, GatedRmsNorm},
+            delta_net::{
+                DELTA_HEAD_DIM, DeltaNetArgs, DeltaNetConv, DeltaNetSaveInputs, GatedDeltaRule,
+                GatedRmsNorm,
+            },
             linear_input::LinearInput,
             short_conv::{CausalConv1d, ConvStateUpdate, ShortConvInput, ShortConvOutput},
         },
         passes::forward::CudaPass,
         weights::HostLinear,
     },
-    kernels::delta_net::{Decay, DeltaHeads},
+    kernels::delta_net::{Decay, DeltaHeads, MAX_SPECULATIVE_TOKENS, Speculation},
 };
 
+/// A sequence's recurrent state in one pass.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct GpuSequenceState {
+    pub(crate) address: u64,
+    pub(crate) speculation: Speculation,
+}
+
 /// Encodes a sequence as the struct `SequenceRows` of `recurrent.cuh`. `rows` holds the sequence's first row
-/// and row count, followed by its prompt's first row and row count. `state` is the GPU address of
-/// its recurrent state.
-pub(crate) fn encode_sequence(rows: [usize; 4], state: u64) -> [i32; 6] {
+/// and row count, followed by its prompt's first row and row count.
+pub(crate) fn encode_sequence(rows: [usize; 4], state: GpuSequenceState) -> [i32; 8] {
     let [first, count, prompt, prompt_count] = rows.map(|n| n as i32);
-    let state = [state as i32, (state >> 32) as i32];
-    [first, count, prompt, prompt_count, state[0], state[1]]
+    let Speculation { accepted, tokens } = state.speculation;
+    let [low, high] = [state.address as i32, (state.address >> 32) as i32];
+    [
+        first,
+        count,
+        prompt,
+        prompt_count,
+        low,
+        high,
+        accepted as i32,
+        tokens as i32,
+    ]
 }
 
 /// The recurrent part of a layer that will be copied to the GPU.
@@ -177,6 +196,10 @@ impl CudaPass<'_> {
             // No later pass continues from a training pass, so the convolution state isn't stored.
             return Ok(());
         }
+        if let Some(net) = &layer.net {
+            let net = self.delta_net_args(layer, net, stride);
+            DeltaNetSaveInputs { net }.launch(self.gpu, self.step.sequences)?;
+        }
         ConvStateUpdate { conv }.launch(self.gpu, self.step.sequences)
     }
 
@@ -216,6 +239,7 @@ impl CudaPass<'_> {
     ) -> DeltaNetArgs {
         let at = &self.step.at;
         let gates = layer.channels + net.heads.value_row();
+        let inputs = (layer.kernel_size - 1 + MAX_SPECULATIVE_TOKENS) * layer.channels;
         DeltaNetArgs {
             x: at.recurrent.convolved,
             gates: at.qkv + (gates * size_of::<f32>()) as u64,
@@ -224,7 +248,7 @@ impl CudaPass<'_> {
             stride: stride as i32,
             key_heads: net.heads.keys as i32,
             value_heads: net.heads.values as i32,
-            state_offset: (self.state(layer) + (layer.kernel_size - 1) * layer.channels) as i32,
+            state_offset: (self.state(layer) + inputs) as i32,
         }
     }
 
