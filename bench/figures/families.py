@@ -50,7 +50,8 @@ def model_of(experiment: Experiment, family: str) -> Path:
 def time_peer(experiment: Experiment, program: str, method: str, model: Path, step: Step) -> Result:
     command = [str(experiment.python), str(ROOT / "bench/peers/time_trainer.py"), program, method, f"--model={model}"]
     command += [f"--{name}={value}" for name, value in vars(step).items()]
-    variables = os.environ | {"LD_PRELOAD": "libtcmalloc_minimal.so.4", "HF_HUB_OFFLINE": "1"}
+    variables = os.environ | {"LD_PRELOAD": "libtcmalloc_minimal.so.4"}
+    variables |= {"HF_HUB_OFFLINE": "1", "UNSLOTH_DISABLE_STATISTICS": "1"}
     done = subprocess.run(command, cwd=experiment.folder, env=variables, check=True, stdout=subprocess.PIPE, text=True)
     return Result.read(done.stdout)
 
@@ -71,6 +72,7 @@ def time_grpo(experiment: Experiment, model: Path, step: Step) -> Result:
         "run.steps": 2,
         "model.source": model,
         "data.source": prompts,
+        "data.chat": "false",
         "lora.rank": 16,
         "lora.dropout": 0,
         "sampling.temperature": 1,

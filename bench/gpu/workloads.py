@@ -83,7 +83,7 @@ class Batch:
         """Returns the size of a KV cache in bf16 that holds the whole batch, with room for partly filled pages."""
         recurrent = sum(map(shape.is_recurrent, range(shape.layers)))
         per_token = 4 * (shape.layers - recurrent) * shape.kv_heads * shape.head_dim
-        # Each recurrent state has room for two copies.
+        # Beside each recurrent state, there is room for two copies.
         states = 3 * 4 * recurrent * shape.delta_heads * DELTA_HEAD_DIM**2
         return int(1.15 * self.completions * ((self.length + 16) * per_token + states))
 

@@ -35,7 +35,7 @@ pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> 
     if !sampling.sequences.is_multiple_of(sampling.group) {
         return Err("--sequences must be a multiple of --group".into());
     }
-    let mut engine = engine(model, sampling)?;
+    let mut engine = engine(model, sampling, false)?;
     sample(model, &mut engine, &warm_up(model, sampling), 1 << 32)?;
     let began = Instant::now();
     let (prefill, decode) = sample(model, &mut engine, sampling, 1)?;
@@ -67,7 +67,7 @@ fn warm_up(model: &BenchModel, sampling: &Sampling) -> Sampling {
 
 /// Creates an engine with a freshly initialized LoRA adapter, which is left unmerged as in a
 /// training run.
-pub(crate) fn engine(model: &BenchModel, sampling: &Sampling) -> Result<Engine> {
+pub(crate) fn engine(model: &BenchModel, sampling: &Sampling, has_environment: bool) -> Result<Engine> {
     let decoder = &model.decoder;
     let tokenizer = Arc::new(model.tokenizer.clone());
     let options = EngineOptions {
@@ -76,6 +76,7 @@ pub(crate) fn engine(model: &BenchModel, sampling: &Sampling) -> Result<Engine> 
         slots: sampling.sequences as usize,
         // Completions of random prompts repeat themselves, so drafts would flatter the engine.
         draft_tokens: 0,
+        has_environment,
         grammars: Some(Arc::clone(&model.grammars)),
         ..EngineOptions::new(tokenizer)
     };

@@ -43,12 +43,12 @@ fn converse(model: &BenchModel, size: &Conversations, one_engine: bool) -> Resul
         prompt: size.turns * (size.prompt + size.new),
         new: size.new,
     };
-    let mut engine = decode::engine(model, &sampling)?;
+    let mut engine = decode::engine(model, &sampling, true)?;
     let mut texts = vec![Vec::new(); size.conversations as usize];
     let (mut seconds, mut prompt_tokens) = (0.0, 0);
     for turn in 0..size.turns {
         if !one_engine {
-            engine = decode::engine(model, &sampling)?;
+            engine = decode::engine(model, &sampling, true)?;
         }
         let computed = engine.gauges();
         let computed = || computed.prompt_tokens.load(Ordering::Relaxed);

@@ -68,6 +68,14 @@ pub struct PeakMemory {
     pub kv_cache: usize,
 }
 
+/// A sample that runs alone has a recurrent state of its own, and that of its prompt.
+const STATES_OF_A_SAMPLE: usize = 2;
+
+/// The size of a sequence in the KV cache, with this many recurrent `states`.
+fn cache_bytes(model: &ModelConfig, tokens: usize, states: usize) -> usize {
+    BF16 * tokens * model.kv_elements_per_token() + states * model.state_floats() * size_of::<f32>()
+}
+
 impl GpuPlan {
     /// Plans the memory of `workload`. `longest` is the maximum length of a prompt plus its
     /// completion, in tokens.
@@ -97,14 +105,13 @@ impl GpuPlan {
         let sampling = gpu_sampling_bytes(model, lora, workload.slots, longest);
         // A teacher's adapter is assumed to have the size of the policy's.
         let frozen = usize::from(workload.trains) * workload.frozen_adapters * BF16 * parameters;
-        let sequence = BF16 * longest * model.kv_elements_per_token();
         Ok(Self {
             fixed: workload.processes * (CONTEXT + pass.weights)
                 + workload.workers * sampling
                 + ADAPTERS * parameters
                 + frozen,
-            sequence,
-            longest_sample: sequence,
+            sequence: cache_bytes(model, longest, 1),
+            longest_sample: cache_bytes(model, longest, STATES_OF_A_SAMPLE),
             processes: workload.processes,
             workers: workload.workers,
             slots: workload.slots,
@@ -132,7 +139,7 @@ impl GpuPlan {
     /// Makes room for sampling a sequence of `tokens` that isn't trained on.
     #[must_use]
     pub fn with_evaluation(mut self, model: &ModelConfig, tokens: usize) -> Self {
-        let sequence = BF16 * tokens * model.kv_elements_per_token();
+        let sequence = cache_bytes(model, tokens, STATES_OF_A_SAMPLE);
         self.longest_sample = self.longest_sample.max(sequence);
         self
     }

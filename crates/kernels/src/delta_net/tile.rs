@@ -10,7 +10,7 @@ use crate::attention::lanes::{LANES, Lanes};
 
 /// A pass over some tokens that keeps a matrix up to date.
 pub(super) trait Sweep {
-    /// Runs the pass for the `16 * N` columns from `first` on. Implementations must be
+    /// Runs the pass for the columns of one tile. Implementations must be
     /// `#[inline(always)]`.
     fn run<V: Lanes, const N: usize>(&mut self, rows: Range<usize>, tile: Tile<'_, N>);
 }

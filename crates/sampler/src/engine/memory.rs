@@ -167,7 +167,10 @@ impl Engine {
     /// Drops the saved recurrent states that don't fit beside a pass in which this many `prompts` may each
     /// need a new one.
     pub(super) fn evict_states(&mut self, kv: &KvUsage, prompts: usize) {
-        let needed = kv.after_next_pass() + prompts * self.cache.state_pages() * kv.page;
+        // Free pages count too, because a state can't use their memory.
+        let allocated = self.cache.bytes() - self.cache.idle_state_bytes();
+        let growth = kv.after_next_pass() - kv.held + prompts * self.cache.state_pages() * kv.page;
+        let needed = allocated + growth;
         let room = |limit: usize| limit.saturating_sub(needed).min(limit / CONVERSATION_SHARE);
         self.cache
             .evict_states(self.scheduler.limit.kv_bytes.map(room));

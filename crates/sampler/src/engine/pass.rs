@@ -116,7 +116,7 @@ impl Engine {
 
     /// Runs the forward pass for a batch, and returns the number of sampled tokens. Fully prefilled
     /// prompts become available to their completions, and fully cached sequences get their next
-    /// token. An error changes nothing.
+    /// token. An error changes nothing, except that recurrent states are lost.
     fn run(&mut self, plan: &PassPlan) -> Result<u64, ModelError> {
         let started = Instant::now();
         let prompt_rows: usize = plan.prompts.iter().map(|(_, rows)| rows).sum();

@@ -96,8 +96,11 @@ impl PromptCache {
         let Some(PendingPrompt { request, rows }) = rest.first_mut() else {
             return true;
         };
-        let shared =
-            |other: &Request| shared_prefix_len(&request.prompt, &other.prompt) / PAGE * PAGE;
+        let shared = |other: &Request| {
+            // No prompt saves its state after its last token.
+            let saveable = &other.prompt[..other.prompt.len() - 1];
+            shared_prefix_len(&request.prompt, saveable) / PAGE * PAGE
+        };
         let others = (self.prefilled.iter().map(|prompt| &prompt.request))
             .chain(before.iter().map(|open| &open.request));
         let longest = others.map(|other| shared(other)).max().unwrap_or_default();

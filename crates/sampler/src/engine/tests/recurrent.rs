@@ -126,6 +126,9 @@ fn a_shared_prefix_is_computed_once() {
 
         fixture.load(0.2);
         assert_eq!(sample_all(&mut fixture, 4, &later[..1]).1, 80);
+
+        let extended = [prompt_of(7, 64), prompt_of(7, 70)];
+        assert_eq!(sample_all(&mut fixture, 6, &extended).1, 64 + (70 - 48));
     }
 }
 
@@ -134,21 +137,22 @@ fn saved_states_stay_within_the_memory_limit() {
     let [decoder, _] = decoders();
     let expected = without_reuse(&decoder, 6, 3);
     let state = decoder.config().state_floats() * size_of::<f32>();
+    let pages = {
+        let mut fixture = EngineFixture::with(&decoder, long(6));
+        Conversations::new(1).turn(&mut fixture);
+        fixture.engine.cache.bytes()
+    };
     let mut rows = Vec::new();
-    for states in [8, 16, 200] {
-        let limit = states * state;
+    for states in [4, 14, 200] {
+        let limit = pages + states * state;
         let options = EngineOptions {
             kv_bytes: Some(limit),
             ..in_environment(6)
         };
         let mut fixture = EngineFixture::with(&decoder, options);
         fixture.after_step = Box::new(move |engine| {
-            let (held, _) = engine.cache.pages_held();
-            let saved = engine.cache.idle_state_bytes();
-            assert!(
-                saved == 0 || held + saved <= limit,
-                "{held} + {saved} of {limit}"
-            );
+            let (all, saved) = (engine.cache.bytes(), engine.cache.idle_state_bytes());
+            assert!(saved == 0 || all <= limit, "{saved} in {all} of {limit}");
         });
         let mut conversations = Conversations::new(6);
         let mut computed = 0;
