@@ -45,6 +45,20 @@ DELTA_NET = {
     "linear_key_head_dim": 16,
     "linear_value_head_dim": 16,
 }
+GEMMA3 = {
+    "layer_types": ["sliding_attention"] * 3 + ["full_attention", "sliding_attention"],
+    "sliding_window": 24,
+    "query_pre_attn_scalar": 20,
+}
+GEMMA4 = {
+    "layer_types": ["sliding_attention", "full_attention", "sliding_attention", "sliding_attention", "full_attention"],
+    "sliding_window": 24,
+    "global_head_dim": 64,
+    "num_kv_shared_layers": 2,
+    "use_double_wide_mlp": True,
+    "hidden_size_per_layer_input": 16,
+    "final_logit_softcapping": 10.0,
+}
 # What each family has beside the sizes, and whether a GGUF file can hold it.
 FAMILIES: dict[str, tuple[Mapping[str, object], bool]] = {
     "llama": ({}, True),
@@ -85,14 +99,10 @@ FAMILIES: dict[str, tuple[Mapping[str, object], bool]] = {
     "qwen3_5_text": (DELTA_NET, True),
     "qwen3_5": (DELTA_NET, True),
     "lfm2": ({"layer_types": ["conv", "conv", "full_attention", "conv", "full_attention"]}, True),
-    "gemma3_text": (
-        {
-            "layer_types": ["sliding_attention"] * 3 + ["full_attention", "sliding_attention"],
-            "sliding_window": 24,
-            "query_pre_attn_scalar": 20,
-        },
-        False,
-    ),
+    "gemma3_text": (GEMMA3, False),
+    "gemma3": (GEMMA3 | {"rope_parameters": {"full_attention": {"rope_type": "linear", "factor": 8.0}}}, False),
+    "gemma4_text": (GEMMA4, False),
+    "gemma4": (GEMMA4, False),
 }
 VISION = {
     "model_type": "pixtral",
@@ -103,6 +113,7 @@ VISION = {
     "image_size": 28,
     "patch_size": 14,
 }
+ENCODER = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
 # Families with a part for images: what the rest is called, and a small such part.
 WITH_IMAGES: dict[str, tuple[str, Mapping[str, object]]] = {
     "mistral3": ("ministral3", VISION),
@@ -110,6 +121,8 @@ WITH_IMAGES: dict[str, tuple[str, Mapping[str, object]]] = {
         "qwen3_5_text",
         {"depth": 1, "hidden_size": 32, "num_heads": 2, "intermediate_size": 32, "out_hidden_size": 128},
     ),
+    "gemma3": ("gemma3_text", ENCODER),
+    "gemma4": ("gemma4_text", ENCODER | {"position_embedding_size": 16}),
 }
 SIZES = {
     "vocab_size": 49152,
@@ -189,6 +202,8 @@ def random_model(family: str, vocabulary: int = SIZES["vocab_size"]) -> PreTrain
     """A tiny model whose parts all matter."""
     torch.manual_seed(7)
     sizes = {**SIZES, **FAMILIES[family][0], "vocab_size": vocabulary}
+    if family.startswith("gemma4"):
+        sizes["vocab_size_per_layer_input"] = vocabulary
     if family in WITH_IMAGES:
         text, vision = WITH_IMAGES[family]
         text_config = AutoConfig.for_model(text, **sizes).to_dict()
@@ -204,6 +219,9 @@ def random_model(family: str, vocabulary: int = SIZES["vocab_size"]) -> PreTrain
                 weight.mul_(4.0)
             elif name.endswith("weight"):
                 weight.add_(torch.randn_like(weight) * 0.2)
+            # Gemma 4 doesn't scale its scores. As in the trained models, the norm of its keys does.
+            if family.startswith("gemma4") and name.endswith("k_norm.weight"):
+                weight.mul_(0.2)
     if family == "mistral3":
         # As Ministral 3 8B: an output projection of its own, though the saved config says that it is the embedding.
         model.lm_head.weight = torch.nn.Parameter(model.lm_head.weight.detach().roll(1, 0))

@@ -22,9 +22,10 @@ FEWEST_AT_WAITS, FEWEST_AHEAD = 4, 8
 # With too few registers attention of decoding reads its values one after the other, and waits over 40 times.
 MOST_WAITS = {"decode_attention_128": 33}
 # A warp has too few registers for heads of 256 values. To divide such a head between blocks would cost more than these
-# bytes do, since each block would compute all scores.
+# bytes do, since each block would compute all scores. A head of 512 is divided into two parts of 256.
 MOST_SPILLED = {
     "flash_attention_256": 900,
+    "flash_attention_512": 920,
     "decode_attention_256": 150,
     "attention_backward_dkv_256": 650,
     "attention_backward_dq_256": 8,

@@ -165,7 +165,7 @@ impl TokenWork {
             }
         }
         Self {
-            layers: config.parameter_count() as f64 - vocabulary_matrices * lm_head,
+            layers: config.loaded_parameter_count() as f64 - vocabulary_matrices * lm_head,
             lora: (lora.rank * widths) as f64,
             lm_head,
         }

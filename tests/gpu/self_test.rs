@@ -148,6 +148,12 @@ fn families() -> Vec<(Value, &'static str)> {
         "model_type": "gemma3_text", "head_dim": 256, "hidden_act": "gelu_pytorch_tanh",
         "layer_types": ["sliding_attention", "full_attention"], "sliding_window": 24,
     });
+    let gemma4 = json!({
+        "model_type": "gemma4_text", "head_dim": 64, "hidden_act": "gelu_pytorch_tanh", "num_hidden_layers": 4,
+        "layer_types": ["sliding_attention", "full_attention", "sliding_attention", "full_attention"],
+        "sliding_window": 24, "num_kv_shared_layers": 2, "hidden_size_per_layer_input": 64,
+        "vocab_size": 320, "vocab_size_per_layer_input": 320, "final_logit_softcapping": 30.0,
+    });
     let delta_net = json!({
         "model_type": "qwen3_5_text", "head_dim": 64, "layer_types": ["linear_attention", "full_attention"],
         "partial_rotary_factor": 0.25, "linear_num_key_heads": 1, "linear_num_value_heads": 4,
@@ -161,6 +167,7 @@ fn families() -> Vec<(Value, &'static str)> {
         (json!({}), "q4_0"),
         (json!({ "model_type": "qwen3", "head_dim": 128 }), "bf16"),
         (gemma, "bf16"),
+        (gemma4, "bf16"),
         (delta_net, "bf16"),
         (convolution, "bf16"),
     ]

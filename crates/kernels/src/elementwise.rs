@@ -11,6 +11,16 @@ pub fn add(out: &mut [f32], x: &[f32]) {
 }
 
 dispatch!(
+    fn scale_chunk(factor: f32, values: &mut [f32]) {
+        values.iter_mut().for_each(|value| *value *= factor);
+    }
+);
+
+pub fn scale(values: &mut [f32], factor: f32) {
+    for_each_range(values, |_, values| scale_chunk(factor, values));
+}
+
+dispatch!(
     fn multiply_chunk(x: &[f32], y: &[f32], out: &mut [f32]) {
         for ((out, x), y) in out.iter_mut().zip(x).zip(y) {
             *out = x * y;

@@ -17,6 +17,7 @@
 //! - [`attention`]: causal attention over a paged KV cache, and its backward pass
 //! - [`delta_net`]: Gated DeltaNet and its backward pass
 //! - [`rows`]: RMSNorm, SwiGLU, GeGLU and RoPE
+//! - [`softcap`]: logit softcapping
 //! - [`row_selection`]: the rows of a gradient that gradient filtering keeps
 //! - [`distribution`]: sampling a token from logits, and log-probs
 //! - [`math`]: exp, dot products and sums in lanes of 16
@@ -53,6 +54,7 @@ pub mod rounding;
 pub mod row_selection;
 pub mod rows;
 pub mod scatter;
+pub mod softcap;
 pub mod task_size;
 pub mod thread_pool;
 

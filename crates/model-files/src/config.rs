@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use crate::{
     error::{ModelError, Result},
-    kernels::{
-        attention::{Heads, NO_WINDOW},
-        delta_net::DeltaHeads,
-    },
+    kernels::{attention::NO_WINDOW, delta_net::DeltaHeads},
     lora::LoraModule,
 };
 
 mod context;
 mod families;
 mod hf_json;
+mod layers;
 mod mixers;
 mod names;
 mod rope;
@@ -24,10 +22,11 @@ mod transformers;
 pub use context::{ContextScaling, LongerContext, YarnFrom};
 pub use families::{Architecture, FAMILIES, Multipliers, QueryScaling};
 pub use hf_json::{read_json, stop_token_ids};
+pub use layers::SharedKv;
 pub use mixers::{LayerKind, Recurrent, SlidingWindow};
-pub use names::{StoredMatrix, StoredTensor, TensorNames, is_unused_tensor};
-pub(crate) use rope::yarn_scale;
-pub use rope::{RopeScaling, RopeVariant};
+pub use names::{PER_LAYER_TABLE, StoredMatrix, StoredTensor, TensorNames, is_unused_tensor};
+pub use rope::{MAX_ROPE_VARIANTS, RopeScaling, RopeVariant};
+pub(crate) use rope::{unscaled_frequencies, yarn_scale};
 pub use tina_kernels::rows::Activation;
 pub use transformers::{CAUSAL_LM_CLASS, TransformersModel};
 
@@ -40,13 +39,13 @@ pub struct ModelConfig {
     /// Width of the residual stream.
     pub hidden_size: usize,
     /// The MLP's inner dimension: the output size of the up projection and the input size of the
-    /// down projection.
+    /// down projection. The layers of `shared_kv` have their own.
     pub intermediate_size: usize,
     pub layers: usize,
     pub heads: usize,
     /// The number of key and value heads. It divides `heads`.
     pub kv_heads: usize,
-    /// The dimension of each attention head. It must be even.
+    /// The dimension of each attention head. It must be even. The layers of `window` may have their own.
     pub head_dim: usize,
     /// The number of leading dimensions of each head that RoPE applies to. It is even.
     pub rotary_dim: usize,
@@ -62,12 +61,23 @@ pub struct ModelConfig {
     pub qkv_bias: bool,
     /// Whether each head's q and k go through an RMSNorm before RoPE (QK norm).
     pub qk_norm: bool,
+    /// Whether each head's values go through an RMSNorm without weights.
+    pub value_norm: bool,
     /// Whether the q projection also computes gates for the attention output.
     pub attention_gate: bool,
     /// The layers that have a convolution or a gated delta net in place of attention.
     pub recurrent: Option<Recurrent>,
     /// The layers that use sliding-window attention.
     pub window: Option<SlidingWindow>,
+    pub shared_kv: Option<SharedKv>,
+    /// The width of the embedding that each layer gets for each token, or 0 without per-layer embeddings.
+    /// After its MLP, a layer multiplies it with a GELU gate, projects it, normalizes it, and adds it to
+    /// the residual stream.
+    pub per_layer_input_size: usize,
+    /// Whether each layer's output is multiplied by a stored scalar.
+    pub layer_scalars: bool,
+    /// With a cap c, the logits are `c * tanh(logits / c)`.
+    pub logit_softcap: Option<f32>,
     /// The activation function of the MLP's gate.
     pub activation: Activation,
     /// Whether the outputs of attention and MLP are normalized before they are added to the
@@ -88,6 +98,8 @@ impl ModelConfig {
         let architecture = match self.architecture {
             Architecture::Mistral3 => Architecture::Ministral3,
             Architecture::Qwen35 => Architecture::Qwen35Text,
+            Architecture::Gemma3 => Architecture::Gemma3Text,
+            Architecture::Gemma4 => Architecture::Gemma4Text,
             other => other,
         };
         Self {
@@ -111,6 +123,12 @@ impl ModelConfig {
         self.tensors().iter().map(|(_, shape)| size(shape)).sum()
     }
 
+    /// The number of parameters that Tina's own backends load. The table of per-layer embeddings stays
+    /// in its file.
+    pub fn loaded_parameter_count(&self) -> u64 {
+        self.parameter_count() - self.vocab_size as u64 * self.per_layer_input_row() as u64
+    }
+
     /// The name and shape of every weight. Llama's tensor names are used for every architecture.
     pub fn tensors(&self) -> Vec<(String, Vec<usize>)> {
         let mut tensors = self.non_layer_tensors();
@@ -129,6 +147,20 @@ impl ModelConfig {
         if !self.tied_embeddings {
             tensors.push(("lm_head.weight".to_owned(), embedding));
         }
+        if self.per_layer_input_size > 0 {
+            let row = self.per_layer_input_row();
+            let mut add =
+                |name: &str, shape: &[usize]| tensors.push((name.to_owned(), shape.to_vec()));
+            add(PER_LAYER_TABLE, &[self.vocab_size, row]);
+            add(
+                "model.per_layer_model_projection.weight",
+                &[row, self.hidden_size],
+            );
+            add(
+                "model.per_layer_projection_norm.weight",
+                &[self.per_layer_input_size],
+            );
+        }
         tensors
     }
 
@@ -145,7 +177,13 @@ impl ModelConfig {
             add("attention_result_norm.weight", &[hidden]);
             add("mlp_result_norm.weight", &[hidden]);
         }
-        for module in LoraModule::ALL {
+        if self.per_layer_input_size > 0 {
+            add("post_per_layer_input_norm.weight", &[hidden]);
+        }
+        if self.layer_scalars {
+            add("layer_scalar", &[1]);
+        }
+        for module in self.modules_of(layer) {
             let (inner, outer) = self.widths(layer, module);
             add(&format!("{}.weight", module.path()), &[outer, inner]);
         }
@@ -156,34 +194,22 @@ impl ModelConfig {
             return tensors;
         }
         if self.qkv_bias {
-            for module in [LoraModule::Q, LoraModule::K, LoraModule::V] {
+            for module in self
+                .modules_of(layer)
+                .filter(|module| *module <= LoraModule::V)
+            {
                 let (_, outer) = self.widths(layer, module);
                 add(&format!("{}.bias", module.path()), &[outer]);
             }
         }
         if self.qk_norm {
-            add("self_attn.q_norm.weight", &[self.head_dim]);
-            add("self_attn.k_norm.weight", &[self.head_dim]);
+            let width = self.heads_of(layer).width;
+            add("self_attn.q_norm.weight", &[width]);
+            if self.has_module(layer, LoraModule::K) {
+                add("self_attn.k_norm.weight", &[width]);
+            }
         }
         tensors
-    }
-
-    /// The input and output dimensions of a linear layer.
-    pub fn widths(&self, layer: usize, module: LoraModule) -> (usize, usize) {
-        let hidden = self.hidden_size;
-        let (heads, kv_heads) = (self.heads * self.head_dim, self.kv_heads * self.head_dim);
-        let gates = if self.attention_gate { heads } else { 0 };
-        let recurrent = self.recurrent_of(layer).map(|net| net.widths(hidden));
-        match (module, recurrent) {
-            (LoraModule::Q | LoraModule::K, Some((keys, _))) => (hidden, keys),
-            (LoraModule::V, Some((_, values))) => (hidden, values),
-            (LoraModule::O, Some((_, values))) => (values, hidden),
-            (LoraModule::Q, None) => (hidden, heads + gates),
-            (LoraModule::K | LoraModule::V, None) => (hidden, kv_heads),
-            (LoraModule::O, None) => (heads, hidden),
-            (LoraModule::Gate | LoraModule::Up, _) => (hidden, self.intermediate_size),
-            (LoraModule::Down, _) => (self.intermediate_size, hidden),
-        }
     }
 
     /// The configuration of the layer's convolution or gated delta net, or `None` if it is an
@@ -201,8 +227,8 @@ impl ModelConfig {
     }
 
     /// Returns a layer's index counting only layers of the same kind (attention or recurrent). For
-    /// example, the first attention layer has index 0 even if recurrent layers precede it. The KV
-    /// cache and the recurrent states are indexed this way.
+    /// example, the first attention layer has index 0 even if recurrent layers precede it. The
+    /// recurrent states are indexed this way.
     pub fn index_in_kind(&self, layer: usize) -> usize {
         let kind = self.kind_of(layer);
         let before = (0..layer).filter(|other| self.kind_of(*other) == kind);
@@ -225,17 +251,6 @@ impl ModelConfig {
         window.filter(|window| window.layers.contains(&layer))
     }
 
-    pub fn attention_layers(&self) -> usize {
-        let others = self.recurrent.as_ref().map_or(0, |net| net.layers.len());
-        self.layers - others
-    }
-
-    /// The number of KV cache elements per token, over all layers. Recurrent layers have a
-    /// fixed-size state instead, and don't count.
-    pub fn kv_elements_per_token(&self) -> usize {
-        2 * self.kv_heads * self.head_dim * self.attention_layers()
-    }
-
     /// The number of floats in a sequence's recurrent state, over all layers.
     pub fn state_floats(&self) -> usize {
         let in_all_layers = |net: &Recurrent| net.layers.len() * net.state_floats(self.hidden_size);
@@ -255,14 +270,6 @@ impl ModelConfig {
     /// [`ModelConfig::embedding_scale`].
     pub fn stream_eps(&self) -> f32 {
         self.rms_eps / self.multipliers.residual.powi(2)
-    }
-
-    pub fn shape_of_heads(&self) -> Heads {
-        Heads {
-            queries: self.heads,
-            keys: self.kv_heads,
-            width: self.head_dim,
-        }
     }
 
     /// Rejects implausible sizes, so that later size computations neither overflow nor exhaust
@@ -307,6 +314,8 @@ impl ModelConfig {
         positive("rms_norm_eps", self.rms_eps)?;
         positive("rope_theta", self.rope_theta)?;
         self.multipliers.check()?;
+        positive("final_logit_softcapping", self.logit_softcap.unwrap_or(1.0))?;
+        self.check_layers()?;
         if let Some(net) = &self.recurrent {
             net.check()?;
         }

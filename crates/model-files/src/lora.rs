@@ -28,10 +28,15 @@ pub enum LoraModule {
     Gate,
     Up,
     Down,
+    /// The gate of a layer's per-layer embedding.
+    PerLayerGate,
+    /// The projection of the gated per-layer embedding to the residual stream.
+    PerLayerProjection,
 }
 
 impl LoraModule {
-    /// All modules, in the order of an adapter's parameters.
+    /// The modules that a config can name. The list of all of them stands for all linear layers of a
+    /// model's decoder layers, whatever else these have.
     pub const ALL: [Self; 7] = [
         Self::Q,
         Self::K,
@@ -41,6 +46,20 @@ impl LoraModule {
         Self::Up,
         Self::Down,
     ];
+
+    /// The modules that a decoder layer may have, in the order of an adapter's parameters.
+    pub const IN_LAYER: [Self; Self::COUNT] = [
+        Self::Q,
+        Self::K,
+        Self::V,
+        Self::O,
+        Self::Gate,
+        Self::Up,
+        Self::Down,
+        Self::PerLayerGate,
+        Self::PerLayerProjection,
+    ];
+    pub const COUNT: usize = 9;
 
     /// The name in `target_modules` of PEFT.
     pub fn name(self) -> &'static str {
@@ -52,6 +71,8 @@ impl LoraModule {
             Self::Gate => "gate_proj",
             Self::Up => "up_proj",
             Self::Down => "down_proj",
+            Self::PerLayerGate => "per_layer_input_gate",
+            Self::PerLayerProjection => "per_layer_projection",
         }
     }
 
@@ -60,6 +81,7 @@ impl LoraModule {
         match self {
             Self::Q | Self::K | Self::V | Self::O => format!("self_attn.{self}"),
             Self::Gate | Self::Up | Self::Down => format!("mlp.{self}"),
+            Self::PerLayerGate | Self::PerLayerProjection => self.name().to_owned(),
         }
     }
 }
@@ -121,7 +143,7 @@ fn target_modules(names: &serde_json::Value) -> Result<Vec<LoraModule>> {
         match modules_named(name) {
             Some(named) => modules.extend(named),
             None if EMBEDDINGS.contains(&name) => modules.push(name.parse()?),
-            // This is a layer of a model that only transformers implements. If the base model has no
+            // Only the list of all modules stands for this layer. If the base model has no
             // such layer, the adapter's tensors are rejected when it is loaded.
             None => modules.extend(LoraModule::ALL),
         }
@@ -130,6 +152,12 @@ fn target_modules(names: &serde_json::Value) -> Result<Vec<LoraModule>> {
 }
 
 impl LoraConfig {
+    /// Whether a module gets LoRA weights in the layers that have it.
+    pub fn adapts(&self, module: LoraModule) -> bool {
+        let is_named = |module: &LoraModule| self.target_modules.contains(module);
+        is_named(&module) || LoraModule::ALL.iter().all(is_named)
+    }
+
     /// The factor by which the update `B A x` is scaled.
     pub fn scale(&self) -> f32 {
         let rank = self.rank as f32;
@@ -156,7 +184,7 @@ impl LoraConfig {
         // PEFT adapts whatever has one of these names, also in a vision encoder or among fused
         // experts. Only a full path is unambiguous there.
         let has_other_modules =
-            model.transformers.is_some() || model.for_text().architecture != model.architecture;
+            model.has_unnamed_modules() || model.for_text().architecture != model.architecture;
         let modules: Vec<&str> = if has_other_modules {
             targets.iter().map(|target| target.path.as_str()).collect()
         } else {
@@ -320,8 +348,10 @@ impl LoraConfig {
                     .sum::<usize>();
         }
         let layers = (0..model.layers).flat_map(|layer| {
-            let modules = self.target_modules.iter();
-            modules.map(move |module| model.widths(layer, *module))
+            let modules = model
+                .modules_of(layer)
+                .filter(|module| self.adapts(*module));
+            modules.map(move |module| model.widths(layer, module))
         });
         self.rank * layers.map(|(inner, outer)| inner + outer).sum::<usize>()
     }

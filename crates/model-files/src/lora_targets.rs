@@ -4,7 +4,7 @@ use itertools::Itertools as _;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    config::{ModelConfig, TransformersModel},
+    config::{ModelConfig, StoredMatrix, TransformersModel},
     error::{ModelError, Result},
     lora::{LoraConfig, LoraModule, modules_named},
 };
@@ -41,6 +41,28 @@ impl LoraTarget {
     }
 }
 
+impl ModelConfig {
+    /// Whether decoder layers may have linear layers that `lora.target_modules` can't name.
+    pub fn has_unnamed_modules(&self) -> bool {
+        self.transformers.is_some() || self.per_layer_input_size > 0
+    }
+
+    fn stored_matrices(&self, layer: usize) -> Vec<StoredMatrix> {
+        let mut matrices = self
+            .architecture
+            .family()
+            .names
+            .matrices(self.kind_of(layer));
+        let unnamed = [LoraModule::PerLayerGate, LoraModule::PerLayerProjection];
+        matrices.extend(unnamed.map(|module| StoredMatrix {
+            path: module.path(),
+            modules: vec![module],
+        }));
+        matrices.retain(|matrix| self.has_module(layer, matrix.modules[0]));
+        matrices
+    }
+}
+
 impl LoraConfig {
     /// Lists the adapted layers of a model, in the order of an adapter's parameters.
     ///
@@ -52,10 +74,10 @@ impl LoraConfig {
             return self.targets_in_transformers(model);
         }
         let names = model.architecture.family().names;
-        let is_adapted = |module: &LoraModule| self.target_modules.contains(module);
+        let is_adapted = |module: &LoraModule| self.adapts(*module);
         let mut targets = Vec::new();
         for layer in 0..model.layers {
-            for matrix in names.matrices(model.kind_of(layer)) {
+            for matrix in model.stored_matrices(layer) {
                 if !matrix.modules.iter().any(is_adapted) {
                     continue;
                 }

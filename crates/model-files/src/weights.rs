@@ -6,16 +6,18 @@ use candle_core::{DType, Device, Tensor};
 
 use crate::config::{ModelConfig, is_unused_tensor};
 use crate::error::{ModelError, Result, unsupported};
+use crate::tensors::in_f32;
 
 pub use tina_kernels::blocks;
 
-use self::blocks::Blocks;
-pub use self::random::uniform;
+use self::{blocks::Blocks, table::TableValues};
+pub use self::{random::uniform, table::Table};
 
 pub mod mapped;
 mod random;
 pub mod renamed;
 pub mod safetensors;
+mod table;
 
 /// A model's weights. Their names are those of Llama's files, such as
 /// `model.layers.0.self_attn.q_proj.weight`.
@@ -31,6 +33,17 @@ pub trait Weights: Send + Sync {
     /// support its format.
     fn blocks(&self, _name: &str, _expected: &[usize]) -> Result<Option<Blocks>> {
         Ok(None)
+    }
+
+    /// Opens a matrix for looking up its rows. Fails like [`Weights::load`].
+    fn table(&self, name: &str, expected: [usize; 2]) -> Result<Table> {
+        let values = in_f32(&self.load(name, &expected)?)?
+            .flatten_all()?
+            .to_vec1()?;
+        Ok(Table {
+            values: TableValues::Owned(values),
+            width: expected[1],
+        })
     }
 
     /// Whether a tensor is stored in quantised blocks.
@@ -103,6 +116,7 @@ pub(crate) fn check_tensors(
         name.ends_with("lm_head.weight")
             || name.ends_with("rotary_emb.inv_freq")
             || is_unused_tensor(name)
+            || config.is_replaced_by_shared_kv(name)
     };
     let is_unknown = |name: &&str| !expected.contains_key(*name) && !ignored(name);
     match found.keys().copied().find(is_unknown) {

@@ -90,8 +90,8 @@ impl LoraPair {
     }
 }
 
-/// The LoRA pairs (A and B) of one layer, in the order of [`LoraModule::ALL`].
-pub(crate) type LayerPairs = [Option<LoraPair>; 7];
+/// The LoRA pairs (A and B) of one layer, in the order of [`LoraModule::IN_LAYER`].
+pub(crate) type LayerPairs = [Option<LoraPair>; LoraModule::COUNT];
 
 /// A LoRA adapter: f32 matrices A `[rank, inner]` and B `[outer, rank]` for the target modules of
 /// every layer. An adapter is immutable, and clones share the weights.
@@ -138,8 +138,10 @@ impl Adapter {
         Self::build(lora, model, |index, target| {
             let LoraTarget { inner, outer, .. } = *target;
             let place = match target.parts.first() {
-                Some(first) => (first.layer as u64) << 8 | first.module as u64,
-                None => index as u64,
+                Some(first) if !model.architecture.seeds_adapters_by_index() => {
+                    (first.layer as u64) << 8 | first.module as u64
+                }
+                _ => index as u64,
             };
             let mut rng = ChaCha8Rng::seed_from_u64(seed ^ mix(place));
             let bound = 1.0 / (inner as f32).sqrt();
@@ -272,7 +274,7 @@ impl Adapter {
 
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (usize, LoraModule, &LoraPair)> {
         self.layers.iter().enumerate().flat_map(|(layer, pairs)| {
-            let named = LoraModule::ALL.into_iter().zip(pairs);
+            let named = LoraModule::IN_LAYER.into_iter().zip(pairs);
             named.filter_map(move |(m, p)| p.as_ref().map(|p| (layer, m, p)))
         })
     }

@@ -8,7 +8,7 @@ use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
     kernels::{elementwise, thread_pool},
 };
-use tina_model_files::{ModelError, Result, tensors::cpu_tensor};
+use tina_model_files::{LoraModule, ModelError, Result, tensors::cpu_tensor};
 
 /// The gradients of an adapter's parameters in f32, for gradient accumulation over micro-batches.
 ///
@@ -73,8 +73,8 @@ impl Gradients {
 /// The LoRA gradients of one layer, in host memory and in the layout of Tina's own kernels.
 #[derive(Debug, Default)]
 pub(crate) struct LayerGradients {
-    /// The gradients of A and B for each module, in the order of [`crate::LoraModule::ALL`].
-    pub(crate) pairs: [Option<PairGradient>; 7],
+    /// The gradients of A and B for each module, in the order of [`LoraModule::IN_LAYER`].
+    pub(crate) pairs: [Option<PairGradient>; LoraModule::COUNT],
 }
 
 #[derive(Debug)]

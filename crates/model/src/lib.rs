@@ -93,7 +93,7 @@ pub use tina_model_files::{
     TextStream, Tokenizer, TrainingSizes, WordEncoder, YarnFrom,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
-        SlidingWindow, stop_token_ids,
+        SharedKv, SlidingWindow, stop_token_ids,
     },
     gguf::quantize_blocks,
     hf_folder::TEMPLATE as CHAT_TEMPLATE,

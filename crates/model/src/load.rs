@@ -1,5 +1,7 @@
 //! Reads a model's weights for the CPU and CUDA backends, whose `load.rs` pack them for their kernels.
 
+use std::{f32::consts::FRAC_1_SQRT_2, ops::Index};
+
 use candle_core::Tensor;
 
 use crate::{
@@ -8,12 +10,12 @@ use crate::{
 };
 use tina_model_files::{
     Dtype, Result,
-    config::{ModelConfig, Recurrent},
+    config::{ModelConfig, PER_LAYER_TABLE, Recurrent},
     gguf::quantize_blocks,
     lora::LoraModule,
     tensors::in_f32,
     weights::{
-        Weights,
+        Table, Weights,
         blocks::{BlockFormat, Blocks},
     },
 };
@@ -68,8 +70,58 @@ pub(crate) struct LayerNorms {
     pub(crate) post_attention: RmsNorm,
     pub(crate) q: Option<RmsNorm>,
     pub(crate) k: Option<RmsNorm>,
-    /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
-    pub(crate) results: [Option<RmsNorm>; 2],
+    pub(crate) v: Option<RmsNorm>,
+    /// The norms on the outputs of attention, the MLP and the per-layer embedding, if the model has
+    /// them (Gemma).
+    pub(crate) results: [Option<RmsNorm>; 3],
+    /// The factor by which the layer's output is multiplied.
+    pub(crate) scalar: Option<f32>,
+}
+
+impl LayerNorms {
+    /// The norm on the output of a projection to the residual stream.
+    pub(crate) fn result_of(&self, module: LoraModule) -> Option<&RmsNorm> {
+        let index = match module {
+            LoraModule::O => 0,
+            LoraModule::Down => 1,
+            LoraModule::PerLayerProjection => 2,
+            _ => return None,
+        };
+        self.results[index].as_ref()
+    }
+}
+
+/// The linear layers of a decoder layer, by module.
+#[derive(Debug)]
+pub(crate) struct LayerLinears<L>([Option<L>; LoraModule::COUNT]);
+
+impl<L> LayerLinears<L> {
+    pub(crate) fn get(&self, module: LoraModule) -> Option<&L> {
+        self.0[module as usize].as_ref()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &L> {
+        self.0.iter().flatten()
+    }
+}
+
+impl<L> Index<LoraModule> for LayerLinears<L> {
+    type Output = L;
+
+    fn index(&self, module: LoraModule) -> &L {
+        let found = self.get(module);
+        found.unwrap_or_else(|| unreachable!("a pass uses {module} in a layer without it"))
+    }
+}
+
+/// The weights from which a token's per-layer embeddings are computed. For each layer, that is
+/// `norm(projection(embedding)) + table_scale * table[token]`.
+#[derive(Debug)]
+pub(crate) struct PerLayerEmbedding<L> {
+    pub(crate) table: Table,
+    pub(crate) table_scale: f32,
+    pub(crate) projection: L,
+    pub(crate) norm: RmsNorm,
 }
 
 /// The weight of an RMSNorm.
@@ -127,7 +179,7 @@ impl<'a> Loader<'a> {
             config,
             weights,
             options,
-            pack_twice: options.train && config.parameter_count() <= MAX_PACKED_TWICE,
+            pack_twice: options.train && config.loaded_parameter_count() <= MAX_PACKED_TWICE,
         }
     }
 
@@ -167,46 +219,109 @@ impl<'a> Loader<'a> {
         Ok(norm)
     }
 
+    /// Returns `None` if the model has no per-layer embeddings. `linear` loads a linear layer for the
+    /// device.
+    pub(crate) fn per_layer_embedding<L>(
+        &self,
+        linear: impl Fn(LinearSpec) -> Result<L>,
+    ) -> Result<Option<PerLayerEmbedding<L>>> {
+        let config = self.config;
+        let (width, row) = (config.per_layer_input_size, config.per_layer_input_row());
+        if width == 0 {
+            return Ok(None);
+        }
+
+        // The model divides the projection by √hidden, which the norm undoes except for its epsilon. It
+        // multiplies the table by √width, and divides the sum by √2.
+        let eps = config.rms_eps * config.hidden_size as f32;
+        let mut norm = self.norm("model.per_layer_projection_norm.weight", width, eps)?;
+        norm.weight
+            .iter_mut()
+            .for_each(|weight| *weight *= FRAC_1_SQRT_2);
+        let projection = linear(LinearSpec {
+            path: "model.per_layer_model_projection".into(),
+            outer: row,
+            inner: config.hidden_size,
+            bias: false,
+            pack_twice: false,
+            is_vocabulary: false,
+        })?;
+        Ok(Some(PerLayerEmbedding {
+            table: self
+                .weights
+                .table(PER_LAYER_TABLE, [config.vocab_size, row])?,
+            table_scale: (width as f32).sqrt() * FRAC_1_SQRT_2,
+            projection,
+            norm,
+        }))
+    }
+
     /// Loads the norms and linear layers of layer `index`. `linear` loads one linear layer for the
     /// device.
     pub(crate) fn layer<L>(
         &self,
         index: usize,
         linear: impl Fn(LinearSpec) -> Result<L>,
-    ) -> Result<(LayerNorms, [L; 7])> {
-        let (config, hidden) = (self.config, self.config.hidden_size);
-        let path = |name: &str| format!("model.layers.{index}.{name}.weight");
-        let stream_norm = |name| self.norm(&path(name), hidden, config.stream_eps());
-        let norm = |name, width| self.norm(&path(name), width, config.rms_eps);
-        let linear = |module: LoraModule| {
+    ) -> Result<(LayerNorms, LayerLinears<L>)> {
+        let config = self.config;
+        let mut linears = LayerLinears(Default::default());
+        for module in config.modules_of(index) {
             let (inner, outer) = config.widths(index, module);
-            linear(LinearSpec {
+            linears.0[module as usize] = Some(linear(LinearSpec {
                 path: format!("model.layers.{index}.{}", module.path()),
                 outer,
                 inner,
                 bias: config.qkv_bias && module <= LoraModule::V,
                 pack_twice: self.pack_twice,
                 is_vocabulary: false,
-            })
-        };
+            })?);
+        }
+        Ok((self.layer_norms(index)?, linears))
+    }
+
+    fn layer_norms(&self, index: usize) -> Result<LayerNorms> {
+        let (config, hidden) = (self.config, self.config.hidden_size);
+        let path = |name: &str| format!("model.layers.{index}.{name}.weight");
+        let stream_norm = |name| self.norm(&path(name), hidden, config.stream_eps());
+        let norm = |name, width| self.norm(&path(name), width, config.rms_eps);
         let mut norms = LayerNorms {
             input: stream_norm("input_layernorm")?,
             post_attention: stream_norm("post_attention_layernorm")?,
             q: None,
             k: None,
-            results: [None, None],
+            v: None,
+            results: [None, None, None],
+            scalar: None,
         };
-        if config.qk_norm && config.recurrent_of(index).is_none() {
-            norms.q = Some(norm("self_attn.q_norm", config.head_dim)?);
-            norms.k = Some(norm("self_attn.k_norm", config.head_dim)?);
+
+        if config.recurrent_of(index).is_none() {
+            let width = config.heads_of(index).width;
+            let has_keys = config.has_module(index, LoraModule::K);
+            if config.qk_norm {
+                norms.q = Some(norm("self_attn.q_norm", width)?);
+                norms.k = has_keys
+                    .then(|| norm("self_attn.k_norm", width))
+                    .transpose()?;
+            }
+            if config.value_norm && has_keys {
+                norms.v = Some(RmsNorm {
+                    weight: vec![1.0; width],
+                    eps: config.rms_eps,
+                });
+            }
         }
-        let [q, k, v, o, gate, up, down] = LoraModule::ALL.map(linear);
-        let linears = [q?, k?, v?, o?, gate?, up?, down?];
         if config.post_norms {
             norms.results[0] = Some(norm("attention_result_norm", hidden)?);
             norms.results[1] = Some(norm("mlp_result_norm", hidden)?);
         }
-        Ok((norms, linears))
+        if config.per_layer_input_size > 0 {
+            norms.results[2] = Some(norm("post_per_layer_input_norm", hidden)?);
+        }
+        if config.layer_scalars {
+            let name = format!("model.layers.{index}.layer_scalar");
+            norms.scalar = Some(self.values(&name, &[1])?[0]);
+        }
+        Ok(norms)
     }
 
     /// Quantizes a matrix if the dtype is a quantized one. A matrix that is already stored with the

@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn compare_with_cpu(model: &OpenedModel, on_gpu: &Decoder, dtype: Dtype) -> Result<()> {
     let config = &model.text.config;
-    let copy_bytes = config.parameter_count() as usize * BYTES_PER_PARAMETER;
+    let copy_bytes = config.loaded_parameter_count() as usize * BYTES_PER_PARAMETER;
     let host_bytes = CONCURRENT_COPIES * copy_bytes;
     // Processes that all see room for one copy would otherwise exhaust the memory together.
     let is_tight = cpu_available().is_some_and(|available| available < host_bytes);

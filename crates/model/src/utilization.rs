@@ -41,7 +41,8 @@ impl ModelWork {
     fn new(config: &ModelConfig, dtype: Dtype) -> Self {
         let head_weights = (config.vocab_size * config.hidden_size) as f64;
         let vocabulary_matrices = if config.tied_embeddings { 1.0 } else { 2.0 };
-        let layer_weights = config.parameter_count() as f64 - vocabulary_matrices * head_weights;
+        let layer_weights =
+            config.loaded_parameter_count() as f64 - vocabulary_matrices * head_weights;
         let weight_bytes = match dtype {
             Dtype::Blocks(format) => {
                 layer_weights * quantized_bytes(format.bits())
@@ -81,8 +82,7 @@ impl ModelWork {
         let frozen = 2.0 * (tokens * self.layer_weights + targets as f64 * self.head_weights);
         let adapter = 2.0 * tokens * self.lora_weights(lora);
         let contexts = rows.positions.iter().map(|at| *at as usize + 1);
-        let query_width = (self.config.heads * self.config.head_dim) as f64;
-        let attention = 4.0 * query_width * self.attended_keys(contexts);
+        let attention = 4.0 * self.config.heads as f64 * self.attended_elements(contexts);
 
         // A matmul has a gradient for each of its two inputs, but frozen weights need none.
         PassFlops {
@@ -94,8 +94,8 @@ impl ModelWork {
     /// Counts the memory traffic of one decoding pass over sequences of these lengths. It reads the
     /// weights and each sequence's KV cache once, and reads and writes recurrent states.
     pub fn decoding_bytes(&self, lora: Option<&LoraConfig>, lengths: &[usize]) -> f64 {
-        let key_and_value = 2.0 * BF16 * (self.config.kv_heads * self.config.head_dim) as f64;
-        let kv_cache = key_and_value * self.attended_keys(lengths.iter().copied());
+        let key_and_value = 2.0 * BF16 * self.config.kv_heads as f64;
+        let kv_cache = key_and_value * self.attended_elements(lengths.iter().copied());
         let updated = (self.config.recurrent.as_ref()).map_or(0, |net| {
             net.layers.len() * net.updated_floats(self.config.hidden_size)
         });
@@ -107,17 +107,18 @@ impl ModelWork {
         lora.map_or(0, |lora| lora.parameter_count(&self.config)) as f64
     }
 
-    /// Sums the keys that queries with these context lengths attend to, over all attention layers.
-    fn attended_keys(&self, contexts: impl Iterator<Item = usize> + Clone) -> f64 {
-        let mut keys = 0;
+    /// Sums the elements of one head's keys that queries with these context lengths attend to, over all
+    /// attention layers.
+    fn attended_elements(&self, contexts: impl Iterator<Item = usize> + Clone) -> f64 {
+        let mut elements = 0;
         for layer in 0..self.config.layers {
             if self.config.recurrent_of(layer).is_none() {
                 let window = self.config.window_of(layer);
                 let visible = contexts.clone().map(|context| context.min(window));
-                keys += visible.sum::<usize>();
+                elements += visible.sum::<usize>() * self.config.heads_of(layer).width;
             }
         }
-        keys as f64
+        elements as f64
     }
 }
 
@@ -214,6 +215,7 @@ mod tests {
                 layers: vec![0],
                 tokens: 16,
                 rope_theta: None,
+                head_dim: None,
             }),
             recurrent: Some(Recurrent {
                 layers: vec![1],

@@ -90,6 +90,7 @@ impl<'a> Case<'a> {
             .map(|(a, b)| (a - b).powi(2))
             .sum();
         let error = (error / expected.iter().map(|a| a * a).sum::<f32>()).sqrt();
+        println!("{}: the {what} differ by {error:.1e}", self.name);
         assert!(
             error <= self.tolerance,
             "{}: the {what} differ by {error}",
@@ -501,6 +502,9 @@ fn the_torch_backend_passes_the_suite_for_each_known_family() {
         assert_eq!(in_f16.numerics(), "torch-cpu-f16", "{name}");
         let lost_shortcuts = |decoder: &Decoder| decoder.device_warning().matches("can't").count();
         assert_eq!(lost_shortcuts(&in_f16), lost_shortcuts(&in_f32), "{name}");
+        if name == "gemma4_text" {
+            top_k::compare_on_torch(config, weights);
+        }
         if name == "llama" {
             top_k::compare_on_torch(config, weights);
             assert_keeps_small_update(&in_f16, weights, Dtype::F16, 192);
@@ -549,6 +553,34 @@ fn the_torch_backend_equals_peft_for_unknown_families() {
         case.run_suite(&case.decoder);
     });
     assert_eq!(count, 5);
+}
+
+/// These models have heads of 256 and 512, sequences beyond their window, and random norms and scalars.
+#[test]
+#[ignore = "needs PyTorch"]
+fn the_cpu_and_cuda_backends_equal_peft_for_gemma() -> Result<(), String> {
+    with_gpu(|| {
+        let count = each_model("gemma", |name, folder| {
+            let model = tina_model::open(&ModelSource::Folder(folder.to_owned())).unwrap();
+            let config = &model.text.config;
+            assert_eq!(config.architecture.model_type(), name);
+            let adapter = AdapterFolder::open(&folder.join("adapter")).unwrap();
+            for (device, dtype) in [
+                (DeviceName::Cpu, Dtype::F32),
+                (DeviceName::Cpu, Dtype::Bf16),
+                (DeviceName::Cuda(0), Dtype::Bf16),
+            ] {
+                let name = format!("{name} on {device} in {}", dtype.as_str());
+                let decoder = load(device, config, &*model.weights, dtype);
+                let case = Case {
+                    adapter: adapter.load(config, decoder.device()).unwrap(),
+                    ..Case::new(&name, decoder, dtype)
+                };
+                equals_peft(&case, folder);
+            }
+        });
+        assert_eq!(count, 3);
+    })
 }
 
 fn equals_peft(case: &Case<'_>, folder: &Path) {

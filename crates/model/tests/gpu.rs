@@ -5,8 +5,10 @@ use candle_core::{DType, Tensor};
 use tina_gpu_emulator::{with_gpu, with_gpu_of, with_gpu_where};
 use tina_model::{
     Activation, Adapter, BlockFormat, Decoder, Device, Distribution, Dtype, KvCache, LoadOptions,
-    LoraConfig, LoraModule, MapWeights, ModelConfig, Recurrent, SlidingWindow, quantize_blocks,
+    LoraConfig, LoraModule, MapWeights, ModelConfig, Multipliers, Recurrent, SlidingWindow,
+    quantize_blocks,
 };
+use tina_model_files::config::PER_LAYER_TABLE;
 
 const VOCAB: usize = 200;
 
@@ -28,10 +30,34 @@ pub(crate) fn gemma() -> ModelConfig {
             layers: vec![0],
             tokens: 24,
             rope_theta: Some(100.0),
+            head_dim: None,
         }),
         post_norms: true,
         activation: Activation::Gelu,
         ..config("qwen3", 256, 3)
+    }
+}
+
+/// A config with Gemma 4's features. Two layers share the keys and values of layer 1, one those of layer
+/// 2, and none those of layer 0.
+pub(crate) fn gemma4(windowed_head_dim: usize, full_head_dim: usize) -> ModelConfig {
+    let [sliding, full] = ["sliding_attention", "full_attention"];
+    let json = serde_json::json!({
+        "model_type": "gemma4_text", "vocab_size": VOCAB, "hidden_size": 128, "intermediate_size": 64,
+        "num_hidden_layers": 6, "num_attention_heads": 2, "num_key_value_heads": 1,
+        "head_dim": windowed_head_dim, "global_head_dim": full_head_dim, "max_position_embeddings": 512,
+        "layer_types": [sliding, sliding, full, sliding, sliding, full], "sliding_window": 24,
+        "num_kv_shared_layers": 3, "use_double_wide_mlp": true, "hidden_size_per_layer_input": 64,
+        "vocab_size_per_layer_input": VOCAB, "final_logit_softcapping": 3.0, "tie_word_embeddings": false,
+    });
+    // With random norms, Gemma 4's own scale would make attention so sharp that rounding decides it.
+    let multipliers = Multipliers {
+        attention: Some(0.05),
+        ..Multipliers::default()
+    };
+    ModelConfig {
+        multipliers,
+        ..ModelConfig::from_hf_json(&json.to_string()).unwrap()
     }
 }
 
@@ -98,7 +124,7 @@ pub(crate) fn in_blocks(config: &ModelConfig, format: BlockFormat) -> (Decoder, 
             "model.embed_tokens.weight" | "lm_head.weight" => BlockFormat::Q8_0,
             _ => format,
         };
-        if weight.rank() == 2 {
+        if weight.rank() == 2 && name != PER_LAYER_TABLE {
             let wide = weight.to_dtype(DType::F32).unwrap();
             let values = quantize_blocks(&wide, format).unwrap().values();
             *weight = Tensor::from_vec(values, weight.shape(), weight.device()).unwrap();
@@ -243,6 +269,12 @@ fn gemma_with_a_window_and_norms_of_results_on_any_gpu() -> Result<(), String> {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn gemma4_with_shared_keys_and_per_layer_embeddings_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| compare(&gemma4(256, 512)))
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn lfm2_with_gated_convolutions_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&lfm2()))
 }
@@ -259,6 +291,7 @@ fn slow_quantized_weights_on_any_gpu() -> Result<(), String> {
     let models = [
         (config("qwen2", 64, 6), BlockFormat::Q8_0),
         (gemma(), BlockFormat::Q4_0),
+        (gemma4(64, 128), BlockFormat::Q8_0),
         (lfm2(), BlockFormat::Q4_1),
         (qwen3_5(), BlockFormat::Q8_0),
     ];

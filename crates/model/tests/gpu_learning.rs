@@ -7,7 +7,7 @@ use tina_model::{
     PackedRows, PassShape, QueryScaling, SavePolicy, Target,
 };
 
-use crate::gpu::{config, gemma, in_blocks, lfm2, load, qwen3_5, tokens};
+use crate::gpu::{config, gemma, gemma4, in_blocks, lfm2, load, qwen3_5, tokens};
 
 const DISTRIBUTION: Distribution = Distribution {
     temperature: 0.8,
@@ -338,6 +338,13 @@ fn gemma_learns_with_a_window_and_norms_of_results_on_any_gpu() -> Result<(), St
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn gemma4_learns_with_shared_keys_per_layer_embeddings_and_dropout_on_any_gpu() -> Result<(), String>
+{
+    with_gpu(|| compare(&gemma4(256, 512), Some(Dropout { p: 0.2, seed: 8 })))
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn lfm2_learns_with_gated_convolutions_on_any_gpu() -> Result<(), String> {
     with_gpu(|| compare(&lfm2(), None))
 }
@@ -354,6 +361,7 @@ fn slow_models_in_blocks_learn_on_any_gpu() -> Result<(), String> {
     let models = [
         (config("llama", 64, 3), BlockFormat::Q8_0),
         (qwen3_5(), BlockFormat::Q4_1),
+        (gemma4(64, 128), BlockFormat::Q4_0),
     ];
     with_gpu(|| {
         for (config, format) in models {
@@ -409,18 +417,19 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16_on_any_gpu() -> Result<(
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn activation_checkpointing_gives_the_same_bits_on_any_gpu() -> Result<(), String> {
     with_gpu(|| {
-        let config = config("qwen3", 64, 3);
-        let [_, gpu] = load(&config, &MapWeights::random(&config, 1).unwrap(), true);
-        let adapter = Adapter::random(4, &config, 3).unwrap();
-        let (rows, targets, _) = rows();
-        let shape = PassShape::for_rows(&rows, targets.len());
-        let memory = gpu.pass_memory(&shape, Some(adapter.config()));
-        let dropout = Some(Dropout { p: 0.2, seed: 8 });
-        let run = |keep| learn(&gpu, &adapter, &options(keep, dropout));
-        let all = run(SavePolicy::ALL);
-        assert!(all == run(SavePolicy::INPUTS));
-        let bytes = memory.activations(1);
-        assert!(all == run(SavePolicy::Activations { bytes }));
+        for config in [config("qwen3", 64, 3), gemma4(64, 128)] {
+            let [_, gpu] = load(&config, &MapWeights::random(&config, 1).unwrap(), true);
+            let adapter = Adapter::random(4, &config, 3).unwrap();
+            let (rows, targets, _) = rows();
+            let shape = PassShape::for_rows(&rows, targets.len());
+            let memory = gpu.pass_memory(&shape, Some(adapter.config()));
+            let dropout = Some(Dropout { p: 0.2, seed: 8 });
+            let run = |keep| learn(&gpu, &adapter, &options(keep, dropout));
+            let all = run(SavePolicy::ALL);
+            assert!(all == run(SavePolicy::INPUTS));
+            let bytes = memory.activations(1);
+            assert!(all == run(SavePolicy::Activations { bytes }));
+        }
     })
 }
 
@@ -431,6 +440,7 @@ fn training_and_sampling_log_probs_are_bit_identical_on_any_gpu() -> Result<(), 
     with_gpu(|| {
         learned_as_sampled(&config("llama", 64, 3));
         learned_as_sampled(&gemma());
+        learned_as_sampled(&gemma4(64, 512));
         learned_as_sampled(&lfm2());
         learned_as_sampled(&qwen3_5());
     })

@@ -4,7 +4,7 @@ use tina_gpu_emulator::{launched, with_gpu_where};
 use tina_model::{Device, DeviceName, Dropout, LoadOptions, self_test};
 
 use crate::{
-    gpu::{self, check_batch_invariance, config, gemma, lfm2, qwen3_5},
+    gpu::{self, check_batch_invariance, config, gemma, gemma4, lfm2, qwen3_5},
     gpu_learning,
 };
 
@@ -33,7 +33,7 @@ fn slow_other_kinds_of_layers_are_correct_on_any_gpu() -> Result<(), String> {
     with_gpu_where(&SWITCHES, || {
         let mut windowed = gemma();
         (windowed.head_dim, windowed.rotary_dim) = (64, 64);
-        for config in [gemma(), windowed, lfm2(), qwen3_5()] {
+        for config in [gemma(), windowed, gemma4(64, 128), lfm2(), qwen3_5()] {
             gpu::compare(&config);
             gpu_learning::compare(&config, None);
         }

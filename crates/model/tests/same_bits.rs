@@ -10,6 +10,12 @@ use tina_model::{
 const VOCAB: usize = 320;
 
 fn config(model_type: &str) -> ModelConfig {
+    if model_type == "gemma4_text" {
+        return ModelConfig {
+            vocab_size: VOCAB,
+            ..crate::gpu::gemma4(16, 32)
+        };
+    }
     let recurrent = model_type == "qwen3_5_text";
     let layers = match model_type {
         "qwen3_5_text" => Some(["linear_attention", "full_attention"]),
@@ -121,6 +127,7 @@ fn recorded_and_recomputed_log_probs_are_equal_to_the_last_bit() {
         "qwen3_5_text",
         "lfm2",
         "gemma3_text",
+        "gemma4_text",
     ];
     for (model_type, dtype) in families.iter().flat_map(|t| formats.map(|d| (t, d))) {
         let config = config(model_type);
@@ -270,6 +277,7 @@ fn rows_are_the_same_in_whatever_pass_they_are_computed() {
         ("qwen3_5_text", Dtype::F32),
         ("lfm2", Dtype::F32),
         ("gemma3_text", Dtype::F32),
+        ("gemma4_text", Dtype::Bf16),
     ];
     for (model_type, dtype) in cases {
         let config = config(model_type);

@@ -1,11 +1,13 @@
 """Writes tiny random models with transformers, for crates/model/tests/backends.rs.
 
-A model of a family that Tina doesn't know also gets an adapter, and the log-probs and gradients of plain PEFT.
+A model of a family that Tina doesn't know also gets an adapter, and the log-probs and gradients of plain PEFT. So do
+the models of the kind `gemma`, whose sizes fit Tina's GPU kernels.
 """
 
 import json
 import sys
 from pathlib import Path
+from typing import Any
 
 import peft
 import safetensors.torch
@@ -39,6 +41,25 @@ QWEN = {
 WINDOW = {**HEADS, "sliding_window": 11, "layer_types": ["sliding_attention", "full_attention"]}
 GRANITE = {"embedding_multiplier": 3.0, "attention_multiplier": 0.2, "residual_multiplier": 0.3, "logits_scaling": 2.0}
 MINISTRAL = {**HEADS, "sliding_window": None}
+GEMMA3 = {**WINDOW, "rope_parameters": {"full_attention": {"rope_type": "linear", "factor": 8.0}}}
+# Two layers share the keys and values of layer 1, one those of layer 2, and none those of layer 0.
+GEMMA4 = {
+    **WINDOW,
+    "num_hidden_layers": 6,
+    "layer_types": ["sliding_attention", "sliding_attention", "full_attention"] * 2,
+    "num_kv_shared_layers": 3,
+    "global_head_dim": 32,
+    "use_double_wide_mlp": True,
+    "hidden_size_per_layer_input": 64,
+    "vocab_size_per_layer_input": VOCAB,
+    "final_logit_softcapping": 3.0,
+}
+GPU_SIZES = {"intermediate_size": 64, "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 256}
+GEMMA = {
+    "gemma3": GEMMA3 | GPU_SIZES,
+    "gemma4_text": GEMMA4 | GPU_SIZES | {"global_head_dim": 512},
+    "gemma4": GEMMA4 | {"intermediate_size": 64, "head_dim": 64, "global_head_dim": 128},
+}
 KNOWN = {
     "llama": {},
     "mistral": {"sliding_window": None},
@@ -60,11 +81,16 @@ KNOWN = {
     "qwen3_5": QWEN,
     "lfm2": {"layer_types": ["conv", "full_attention"], "block_auto_adjust_ff_dim": False},
     "gemma3_text": WINDOW,
+    "gemma3": GEMMA3,
+    "gemma4_text": GEMMA4,
+    "gemma4": GEMMA4,
 }
 # These configs are for the text model inside a model with a vision encoder.
 MULTIMODAL = {
     "mistral3": ("ministral3", {"model_type": "pixtral", "num_hidden_layers": 1, "num_attention_heads": 2}),
     "qwen3_5": ("qwen3_5_text", {"depth": 1, "num_heads": 2, "out_hidden_size": 64}),
+    "gemma3": ("gemma3_text", {"num_hidden_layers": 1, "num_attention_heads": 2}),
+    "gemma4": ("gemma4_text", {"num_hidden_layers": 1, "num_attention_heads": 2, "position_embedding_size": 16}),
 }
 PROJECTIONS = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
 # Each has the target modules of its adapter. Together they have experts, Conv1D, capped logits, ALiBi and no attention.
@@ -78,6 +104,26 @@ UNKNOWN = {
 TEXT = [(7 * position * position + 3) % VOCAB for position in range(24)]
 
 
+def randomize_norms(model: Any) -> None:
+    """Gemma's norms and layer scalars start as the identity, which would hide a mistake in them."""
+    with torch.no_grad():
+        for name, value in model.state_dict().items():
+            if name.endswith(("norm.weight", "layer_scalar")):
+                value.add_(torch.empty_like(value).uniform_(-0.4, 0.4))
+            # Gemma 4 doesn't scale its scores. As in the trained models, the norm of its keys does.
+            if name.endswith("k_norm.weight") and "gemma4" in model.config.model_type:
+                value.mul_(len(value) ** -0.5)
+
+
+def add_unused_keys(folder: Path) -> None:
+    """Gemma 4's published files have a K projection even in layers that share another's keys."""
+    file = folder / "model.safetensors"
+    tensors = safetensors.torch.load_file(file)
+    name = "model.language_model.layers.{}.self_attn.k_proj.weight"
+    tensors[name.format(4)] = tensors[name.format(0)].clone()
+    safetensors.torch.save_file(tensors, file, {"format": "pt"})
+
+
 def make_model(family, options, folder):
     torch.manual_seed(0)
     if family in MULTIMODAL:
@@ -89,7 +135,11 @@ def make_model(family, options, folder):
     else:
         config = transformers.AutoConfig.for_model(family, **{**SIZES, **options})
         model = transformers.AutoModelForCausalLM.from_config(config)
+    if family.startswith(("gemma3", "gemma4")):
+        randomize_norms(model)
     model.save_pretrained(folder)
+    if family == "gemma4":
+        add_unused_keys(folder)
     vocabulary = tokenizers.models.WordLevel({f"t{token}": token for token in range(VOCAB)}, unk_token="t0")
     tokenizers.Tokenizer(vocabulary).save(str(folder / "tokenizer.json"))
     return model
@@ -116,6 +166,12 @@ def main():
     if kind == "known":
         for family, options in KNOWN.items():
             make_model(family, options, out / family)
+        return
+    if kind == "gemma":
+        for family, options in GEMMA.items():
+            model = make_model(family, options, out / family)
+            linears = [name for name, module in model.named_modules() if isinstance(module, torch.nn.Linear)]
+            write_reference(model, [name for name in linears if ".layers." in name and "vision" not in name], out / family)
         return
     for family, (options, targets) in UNKNOWN.items():
         write_reference(make_model(family, options, out / family), targets, out / family)

@@ -78,10 +78,11 @@ class Attention:
         )
 
     def cache_struct(self, rows: int) -> bytes:
-        return struct.pack("3Q4i", self.pages, self.page_table, rows, PAGES, HEADS, KV_HEADS, NO_WINDOW)
+        page_stride = 2 * KV_HEADS * PAGE_TOKENS * HEAD_DIM
+        return struct.pack("3Q5i4x", self.pages, self.page_table, rows, PAGES, HEADS, KV_HEADS, NO_WINDOW, page_stride)
 
     def rope_struct(self, saved_kv: int) -> bytes:
-        return struct.pack("6Qf3i", 0, 0, 0, self.cos_sin, self.cos_sin, saved_kv, 1e-6, POSITIONS, HEAD_DIM // 2, 0)
+        return struct.pack("6Qf2i12x", 0, 0, 0, self.cos_sin, self.cos_sin, saved_kv, 1e-6, POSITIONS, HEAD_DIM // 2)
 
     def check_prefill(self) -> np.ndarray:
         """Checks the last tile, and returns the bits of its last row."""

@@ -6,7 +6,7 @@
 
 use tina_model::{
     Bits, Dtype, GpuSpeed, LoraConfig,
-    LoraModule::{self, Down, Gate, K, O, Q, Up, V},
+    LoraModule::{self, Down, Gate, K, O, PerLayerGate, PerLayerProjection, Q, Up, V},
     ModelConfig, Recurrent, gpu_logit_chunk_rows, quantized_bytes,
 };
 
@@ -74,7 +74,7 @@ impl Roofline<'_> {
     pub(super) fn decoding(&self, rows: f64, context: f64) -> f64 {
         let kind = PassKind::Decoding;
         let layers = (0..self.model.layers).map(|layer| self.layer(layer, rows, context, kind));
-        self.embedding(rows) + layers.sum::<f64>() + self.logits(rows, kind)
+        self.embedding(rows, kind) + layers.sum::<f64>() + self.logits(rows, kind)
     }
 
     /// Returns the time to compute log-probs.
@@ -83,7 +83,7 @@ impl Roofline<'_> {
         let layers =
             (0..self.model.layers).map(|layer| self.layer(layer, batch.rows, batch.context, kind));
         let chunks = self.logit_chunks(batch);
-        self.embedding(batch.rows)
+        self.embedding(batch.rows, kind)
             + layers.sum::<f64>()
             + chunks * self.logits(batch.targets / chunks, kind)
     }
@@ -95,6 +95,7 @@ impl Roofline<'_> {
         let chunks = self.logit_chunks(batch);
         let mut seconds = self.traffic(batch.targets * head.outputs * BF16)
             + chunks * self.matmul(&head, batch.targets / chunks, BF16, kind)
+            + self.softcap(batch.targets, 4.0 * BF16)
             + self.traffic(batch.rows * head.inputs * (F32 + BF16))
             + self.norm_backward(batch.rows);
 
@@ -125,6 +126,7 @@ impl Roofline<'_> {
         let chunks = self.logit_chunks(batch);
         self.logit_traffic(batch, F32)
             + chunks * self.logits(batch.targets / chunks, PassKind::Training)
+            + self.softcap(batch.targets, BF16)
     }
 
     /// Returns the time that the gradient of the targets' own log-probs adds to [`Self::top_k_loss`].
@@ -134,6 +136,14 @@ impl Roofline<'_> {
 
     fn logit_traffic(&self, batch: MicroBatch, bytes_per_logit: f64) -> f64 {
         self.traffic(batch.targets * self.model.vocab_size as f64 * bytes_per_logit)
+    }
+
+    /// Prices the traffic that softcapping adds for these rows of logits, if the model has it.
+    fn softcap(&self, rows: f64, bytes_per_logit: f64) -> f64 {
+        if self.model.logit_softcap.is_none() {
+            return 0.0;
+        }
+        self.traffic(rows * self.model.vocab_size as f64 * bytes_per_logit)
     }
 
     fn launch(&self, bytes: f64, flops: f64) -> f64 {
@@ -160,7 +170,8 @@ impl Roofline<'_> {
             let outputs = self.model.widths(layer, *module).1 as f64;
             linear.outputs += outputs;
             if let Some(lora) = self.lora
-                && lora.target_modules.contains(module)
+                && lora.adapts(*module)
+                && self.model.has_module(layer, *module)
             {
                 linear.lora_modules += 1.0;
                 linear.lora_columns += lora.rank as f64;
@@ -219,8 +230,20 @@ impl Roofline<'_> {
         self.launch(weights * linear.weight_bytes + other_bytes, flops)
     }
 
-    fn embedding(&self, rows: f64) -> f64 {
-        self.traffic(rows * self.model.hidden_size as f64 * (BF16 + F32))
+    fn embedding(&self, rows: f64, kind: PassKind) -> f64 {
+        let look_up = self.traffic(rows * self.model.hidden_size as f64 * (BF16 + F32));
+        if self.model.per_layer_input_size == 0 {
+            return look_up;
+        }
+        let projection = Linear {
+            outputs: self.model.per_layer_input_row() as f64,
+            weight_bytes: self.linear(0, &[Q]).weight_bytes,
+            ..self.lm_head()
+        };
+        look_up
+            + self.linear_input(&projection, rows, F32)
+            + self.matmul(&projection, rows, F32, kind)
+            + self.traffic(rows * projection.outputs * (F32 + 2.0 * BF16))
     }
 
     fn logit_chunks(&self, batch: MicroBatch) -> f64 {
@@ -234,6 +257,7 @@ impl Roofline<'_> {
         self.linear_input(&head, rows, F32)
             + self.matmul(&head, rows, F32, kind)
             + self.traffic(rows * head.outputs * F32)
+            + self.softcap(rows, 2.0 * F32)
     }
 
     fn layer(&self, layer: usize, rows: f64, context: f64, kind: PassKind) -> f64 {
@@ -241,8 +265,8 @@ impl Roofline<'_> {
         let keys = context.min(self.model.window_of(layer) as f64);
         let mixer = match (self.model.recurrent_of(layer), kind) {
             (Some(mixer), _) => self.recurrent(mixer, out, rows, kind),
-            (None, PassKind::Decoding) => self.decode_attention(qkv, out, rows, keys),
-            (None, PassKind::Training) => self.flash_attention(qkv, out, rows, keys),
+            (None, PassKind::Decoding) => self.decode_attention(layer, qkv, out, rows, keys),
+            (None, PassKind::Training) => self.flash_attention(layer, qkv, out, rows, keys),
         };
 
         self.linear_input(qkv, rows, F32)
@@ -253,6 +277,46 @@ impl Roofline<'_> {
             + self.matmul(gate_up, rows, BF16, kind)
             + self.linear_input(down, rows, 2.0 * BF16)
             + self.add_to_residual(down, rows, kind)
+            + self.per_layer_input(layer, rows, kind)
+            + self.layer_scalar(rows, 2.0 * F32)
+    }
+
+    fn per_layer_input(&self, layer: usize, rows: f64, kind: PassKind) -> f64 {
+        if self.model.per_layer_input_size == 0 {
+            return 0.0;
+        }
+        let [gate, projection] = &self.per_layer_linears(layer);
+        self.linear_input(gate, rows, F32)
+            + self.matmul(gate, rows, F32, kind)
+            + self.linear_input(projection, rows, F32 + BF16)
+            + self.add_to_residual(projection, rows, kind)
+    }
+
+    fn per_layer_input_backward(&self, layer: usize, rows: f64) -> f64 {
+        if self.model.per_layer_input_size == 0 {
+            return 0.0;
+        }
+        let [gate, projection] = &self.per_layer_linears(layer);
+        // Both inputs are written again. The norm, the gate and the residual stream each take one kernel.
+        let mut seconds = self.linear_input(gate, rows, F32)
+            + self.linear_input(projection, rows, F32 + BF16)
+            + self.traffic(rows * gate.inputs * (4.0 * F32 + 3.0 * BF16))
+            + self.traffic(rows * gate.outputs * (F32 + 3.0 * BF16));
+        for linear in [gate, projection] {
+            seconds += self.linear_backward(linear, rows) + self.lora_input_gradient(linear, rows);
+        }
+        seconds
+    }
+
+    fn per_layer_linears(&self, layer: usize) -> [Linear; 2] {
+        [PerLayerGate, PerLayerProjection].map(|module| self.linear(layer, &[module]))
+    }
+
+    fn layer_scalar(&self, rows: f64, bytes_per_element: f64) -> f64 {
+        if !self.model.layer_scalars {
+            return 0.0;
+        }
+        self.traffic(rows * self.model.hidden_size as f64 * bytes_per_element)
     }
 
     /// Prices a matmul whose output is added to the residual stream, by itself or by an output norm.
@@ -265,20 +329,34 @@ impl Roofline<'_> {
     }
 
     /// Returns the bytes of a token's keys and values in one layer.
-    fn kv_bytes(&self) -> f64 {
-        2.0 * BF16 * (self.model.kv_heads * self.model.head_dim) as f64
+    fn kv_bytes(&self, layer: usize) -> f64 {
+        2.0 * BF16 * self.model.heads_of(layer).key_row() as f64
     }
 
-    fn decode_attention(&self, qkv: &Linear, out: &Linear, rows: f64, keys: f64) -> f64 {
+    fn decode_attention(
+        &self,
+        layer: usize,
+        qkv: &Linear,
+        out: &Linear,
+        rows: f64,
+        keys: f64,
+    ) -> f64 {
         // On average, the last split is half full.
         let splits = (keys / SPLIT_KEYS + 0.5).max(1.0);
-        let bytes = F32 * qkv.outputs + keys * self.kv_bytes() + F32 * splits * out.inputs;
+        let bytes = F32 * qkv.outputs + keys * self.kv_bytes(layer) + F32 * splits * out.inputs;
         self.traffic(rows * bytes) + self.linear_input(out, rows, F32 * splits)
     }
 
-    fn flash_attention(&self, qkv: &Linear, out: &Linear, rows: f64, keys: f64) -> f64 {
+    fn flash_attention(
+        &self,
+        layer: usize,
+        qkv: &Linear,
+        out: &Linear,
+        rows: f64,
+        keys: f64,
+    ) -> f64 {
         let rope = self.traffic(rows * qkv.outputs * (F32 + BF16));
-        let bytes = rows * (2.0 * BF16 * out.inputs + self.kv_bytes());
+        let bytes = rows * (2.0 * BF16 * out.inputs + self.kv_bytes(layer));
         rope + self.launch(bytes, 4.0 * rows * keys * out.inputs)
             + self.linear_input(out, rows, BF16)
     }
@@ -298,18 +376,13 @@ impl Roofline<'_> {
         let [qkv, out, gate_up, down] = &self.linears(layer);
         let mut seconds = match self.model.recurrent_of(layer) {
             Some(mixer) => self.recurrent_backward(mixer, rows),
-            None => self.attention_backward(qkv, out, batch),
+            None => self.attention_backward(layer, qkv, out, batch),
         };
 
+        seconds +=
+            self.layer_scalar(rows, 2.0 * F32 + BF16) + self.per_layer_input_backward(layer, rows);
         for linear in [qkv, out, gate_up, down] {
-            // The gradient of each A reads the input, and that of each B its part of the output's gradient.
-            let columns = linear.lora_modules * linear.inputs + linear.lora_outputs;
-            let rank = self.lora.map_or(0, |lora| lora.rank) as f64;
-            seconds += self.launch(
-                rows * BF16 * (columns + 2.0 * linear.lora_columns),
-                2.0 * rows * rank * columns,
-            );
-            seconds += self.matmul(linear, rows, BF16, PassKind::Training);
+            seconds += self.linear_backward(linear, rows);
         }
         for linear in [qkv, out, gate_up] {
             seconds += self.lora_input_gradient(linear, rows);
@@ -323,6 +396,17 @@ impl Roofline<'_> {
 
         // SwiGLU reads its gradient, replaces gate and up by theirs, and writes its result again for LoRA.
         seconds + self.traffic(rows * down.inputs * BF16 * (5.0 + down.lora_modules))
+    }
+
+    /// The gradient of each A reads the input, and that of each B its part of the output's gradient.
+    fn linear_backward(&self, linear: &Linear, rows: f64) -> f64 {
+        let columns = linear.lora_modules * linear.inputs + linear.lora_outputs;
+        let rank = self.lora.map_or(0, |lora| lora.rank) as f64;
+        let lora = self.launch(
+            rows * BF16 * (columns + 2.0 * linear.lora_columns),
+            2.0 * rows * rank * columns,
+        );
+        lora + self.matmul(linear, rows, BF16, PassKind::Training)
     }
 
     /// Prices adding LoRA's term to the gradient of a linear layer's input. With dropout, the same
@@ -349,11 +433,17 @@ impl Roofline<'_> {
 
     /// One kernel computes dQ, and another dK and dV. Both recompute the scores and their gradient, for
     /// each 128 columns of a head.
-    fn attention_backward(&self, qkv: &Linear, out: &Linear, batch: MicroBatch) -> f64 {
+    fn attention_backward(
+        &self,
+        layer: usize,
+        qkv: &Linear,
+        out: &Linear,
+        batch: MicroBatch,
+    ) -> f64 {
         let elements = batch.rows * out.inputs;
         let matmul_flops = 2.0 * elements * (batch.context + BACKWARD_TILE_ROWS / 2.0);
-        let recomputed = 2.0 * self.model.head_dim.div_ceil(128) as f64;
-        let inputs = 2.0 * BF16 * elements + batch.rows * self.kv_bytes();
+        let recomputed = 2.0 * self.model.heads_of(layer).width.div_ceil(128) as f64;
+        let inputs = 2.0 * BF16 * elements + batch.rows * self.kv_bytes(layer);
 
         let preprocess = self.traffic(2.0 * BF16 * elements);
         let dq = self.launch(inputs + BF16 * elements, (recomputed + 1.0) * matmul_flops);

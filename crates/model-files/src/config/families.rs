@@ -42,7 +42,14 @@ pub enum Architecture {
     Lfm2,
     /// Text-only Gemma 3. Five of every six layers use sliding-window attention, and attention and
     /// MLP have norms both before and after them.
+    Gemma3Text,
+    /// Gemma 3 with its vision encoder, as published from 4B on. Tina doesn't load the encoder.
     Gemma3,
+    /// Gemma 4 E2B and E4B, which add shared keys and values, per-layer embeddings and wider heads for
+    /// full attention to Gemma 3.
+    Gemma4Text,
+    /// Gemma 4 with its vision and audio encoders, as published on the Hub. Tina doesn't load them.
+    Gemma4,
     /// A model that only transformers implements. See [`TransformersModel`](super::TransformersModel).
     Other,
 }
@@ -118,7 +125,19 @@ const QWEN35: Family = Family {
     ..LLAMA
 };
 
-pub const FAMILIES: [Family; 14] = [
+const GEMMA3: Family = Family {
+    architecture: Architecture::Gemma3Text,
+    model_type: "gemma3_text",
+    class: "Gemma3ForCausalLM",
+    gguf: None,
+    max_positions: 131_072,
+    tied_embeddings: true,
+    rope_theta: 1e6,
+    names: TensorNames::GEMMA3,
+    ..LLAMA
+};
+
+pub const FAMILIES: [Family; 17] = [
     LLAMA,
     Family {
         architecture: Architecture::Mistral,
@@ -210,16 +229,27 @@ pub const FAMILIES: [Family; 14] = [
         names: TensorNames::LFM2,
         ..LLAMA
     },
+    GEMMA3,
     Family {
         architecture: Architecture::Gemma3,
-        model_type: "gemma3_text",
-        class: "Gemma3ForCausalLM",
-        gguf: None,
-        max_positions: 131_072,
-        tied_embeddings: true,
-        rope_theta: 1e6,
-        names: TensorNames::GEMMA3,
-        ..LLAMA
+        model_type: "gemma3",
+        class: "Gemma3ForConditionalGeneration",
+        names: TensorNames::GEMMA3_MULTIMODAL,
+        ..GEMMA3
+    },
+    Family {
+        architecture: Architecture::Gemma4Text,
+        model_type: "gemma4_text",
+        class: "Gemma4ForCausalLM",
+        names: TensorNames::GEMMA4,
+        ..GEMMA3
+    },
+    Family {
+        architecture: Architecture::Gemma4,
+        model_type: "gemma4",
+        class: "Gemma4ForConditionalGeneration",
+        names: TensorNames::GEMMA4_MULTIMODAL,
+        ..GEMMA3
     },
 ];
 
@@ -230,8 +260,8 @@ const MISSING: [(&str, &str, &str); 5] = [
     ("qwen3_next", "mixtures of experts", "Qwen/Qwen3.5-4B"),
     (
         "gemma",
-        "logit softcapping, vision or per-layer embeddings",
-        "google/gemma-3-1b-it",
+        "layers that Gemma 3 and Gemma 4 E2B don't have",
+        "google/gemma-4-E2B-it",
     ),
     (
         "lfm",
@@ -257,6 +287,12 @@ impl Architecture {
 
     /// Finds the architecture of a GGUF file by its `general.architecture`.
     pub fn from_gguf(name: &str) -> Result<Self> {
+        let has_no_gguf = |family: &Family| family.model_type == name && family.gguf.is_none();
+        if FAMILIES.iter().any(has_no_gguf) {
+            return unsupported(format!(
+                "architecture `{name}` in a GGUF file; use the model's original repository (hf:ORG/NAME)"
+            ));
+        }
         Self::find(name, |family| family.gguf)
     }
 
@@ -281,9 +317,23 @@ impl Architecture {
         matches!(self, Self::Qwen35 | Self::Qwen35Text)
     }
 
+    pub(crate) fn is_gemma(self) -> bool {
+        self.is_gemma4() || matches!(self, Self::Gemma3 | Self::Gemma3Text)
+    }
+
+    pub(crate) fn is_gemma4(self) -> bool {
+        matches!(self, Self::Gemma4 | Self::Gemma4Text)
+    }
+
+    /// Whether a new adapter's matrices are seeded by their index, as for [`Architecture::Other`]. Stored
+    /// runs have trained these families as such, and their first adapter is rebuilt from the seed.
+    pub fn seeds_adapters_by_index(self) -> bool {
+        self.is_gemma4() || matches!(self, Self::Gemma3 | Self::Other)
+    }
+
     /// Whether each head's q and k go through an RMSNorm (QK norm).
     pub(crate) fn has_qk_norm(self) -> bool {
-        self.is_qwen35() || matches!(self, Self::Qwen3 | Self::Lfm2 | Self::Gemma3)
+        self.is_qwen35() || self.is_gemma() || matches!(self, Self::Qwen3 | Self::Lfm2)
     }
 
     pub fn model_type(self) -> &'static str {

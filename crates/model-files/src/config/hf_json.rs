@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use self::rope::Rope;
+use self::{gemma::Gemma4Keys, rope::Rope};
 use super::{Activation, Architecture, ModelConfig, Multipliers, RopeScaling, bad};
 use crate::error::{ModelError, Result, unsupported};
 
+mod gemma;
 mod mixers;
 mod rope;
 
@@ -48,12 +49,27 @@ impl ModelConfig {
                     inner.insert(key.to_owned(), json[key].take());
                 }
             }
+            if architecture == Architecture::Gemma3 {
+                gemma::add_default_sizes(&mut inner);
+            }
             json = inner.into();
         }
-        mixers::flatten_rope_parameters(&mut json);
-        let raw: HfConfig = serde_json::from_value(json)
-            .map_err(|error| ModelError::Config(format!("config.json: {error}")))?;
-        raw.resolve(architecture)
+        if architecture.is_gemma4() {
+            gemma::add_default_rope(&mut json);
+        }
+        mixers::flatten_rope_parameters(&mut json)?;
+
+        let invalid = |error| ModelError::Config(format!("config.json: {error}"));
+        let mut config = HfConfig::deserialize(&json)
+            .map_err(invalid)?
+            .resolve(architecture)?;
+        if architecture.is_gemma4() {
+            Gemma4Keys::deserialize(&json)
+                .map_err(invalid)?
+                .apply(&mut config)?;
+            return config.check();
+        }
+        Ok(config)
     }
 
     /// Builds a `config.json` that [`ModelConfig::from_hf_json`] reads back. Fails if the format
@@ -87,7 +103,7 @@ impl ModelConfig {
             json["no_rope_layers"] = rotated.collect();
         }
         if let Some(attention) = self.multipliers.attention
-            && self.architecture != Architecture::Gemma3
+            && !self.architecture.is_gemma()
         {
             json["embedding_multiplier"] = number(self.multipliers.embedding);
             json["attention_multiplier"] = number(attention);
@@ -95,10 +111,13 @@ impl ModelConfig {
             json["logits_scaling"] = number(self.multipliers.logits);
         }
         mixers::write(self, &mut json);
-        match json {
-            Value::Object(map) => Ok(map),
-            _ => bad("config.json is not a JSON object".to_owned()),
+        let Value::Object(mut keys) = json else {
+            return bad("config.json is not a JSON object".to_owned());
+        };
+        if self.architecture.is_gemma() {
+            gemma::write(self, &mut keys);
         }
+        Ok(keys)
     }
 }
 
@@ -186,7 +205,9 @@ struct HfConfig {
     hidden_activation: Option<String>,
     attn_logit_softcapping: Option<f32>,
     final_logit_softcapping: Option<f32>,
-    use_bidirectional_attention: Option<bool>,
+    /// This is a flag in Gemma 3. In Gemma 4 it is `all`, or `vision`, which leaves text causal.
+    #[serde(default)]
+    use_bidirectional_attention: Value,
     /// The kernel size of LFM2's convolutions. The fields from here to `block_multiple_of` are all
     /// LFM2's.
     #[serde(rename = "conv_L_cache")]
@@ -262,11 +283,17 @@ impl HfConfig {
             attention_gate: architecture.is_qwen35(),
             recurrent: self.recurrent(architecture),
             window: self.window(architecture),
-            activation: match architecture {
-                Architecture::Gemma3 => Activation::Gelu,
-                _ => Activation::Silu,
+            activation: if architecture.is_gemma() {
+                Activation::Gelu
+            } else {
+                Activation::Silu
             },
-            post_norms: architecture == Architecture::Gemma3,
+            post_norms: architecture.is_gemma(),
+            value_norm: false,
+            shared_kv: None,
+            per_layer_input_size: 0,
+            layer_scalars: false,
+            logit_softcap: None,
             no_rope_layers: self.layers_without_rope(architecture),
             query_scaling: match architecture {
                 Architecture::Ministral3 | Architecture::Mistral3 => {
@@ -288,9 +315,7 @@ impl HfConfig {
         match (self.head_dim, architecture) {
             (Some(width), _) => Ok(width),
             (None, Architecture::Qwen3) => Ok(128),
-            (None, Architecture::Qwen35 | Architecture::Qwen35Text | Architecture::Gemma3) => {
-                Ok(256)
-            }
+            (None, _) if architecture.is_qwen35() || architecture.is_gemma() => Ok(256),
             (None, _) if hidden.is_multiple_of(heads) => Ok(hidden / heads),
             (None, _) => bad(format!(
                 "hidden_size is {hidden}, which is not a multiple of num_attention_heads, {heads}, and head_dim is not given; add head_dim to config.json"
@@ -322,7 +347,12 @@ impl HfConfig {
 
     fn multipliers(&self, architecture: Architecture) -> Multipliers {
         match architecture {
-            Architecture::Gemma3 => Multipliers {
+            Architecture::Gemma4 | Architecture::Gemma4Text => Multipliers {
+                embedding: (self.hidden_size as f32).sqrt(),
+                attention: Some(1.0),
+                ..Multipliers::default()
+            },
+            Architecture::Gemma3 | Architecture::Gemma3Text => Multipliers {
                 embedding: (self.hidden_size as f32).sqrt(),
                 attention: Some(1.0 / self.query_pre_attn_scalar.unwrap_or(256.0).sqrt()),
                 ..Multipliers::default()
@@ -339,12 +369,44 @@ impl HfConfig {
 
     /// The fraction of each head's dimensions that RoPE applies to.
     fn rotary_fraction(&self, architecture: Architecture) -> f32 {
+        if self.has_proportional_rope() {
+            return 1.0;
+        }
         let default = if architecture.is_qwen35() { 0.25 } else { 1.0 };
         let share = |rope: &Option<Rope>| rope.as_ref()?.partial_rotary_factor;
         share(&self.rope_parameters)
             .or(share(&self.rope_scaling))
             .or(self.partial_rotary_factor)
             .unwrap_or(default)
+    }
+
+    fn has_proportional_rope(&self) -> bool {
+        let mut ropes = self.rope_parameters.iter().chain(&self.rope_scaling);
+        ropes.any(|rope| rope.kind() == Some("proportional"))
+    }
+
+    /// Rejects what only some families have, unless this one is among them.
+    fn check_family_features(&self, architecture: Architecture) -> Result<()> {
+        let is_gemma4 = architecture.is_gemma4();
+        if let Some(cap) = self.attn_logit_softcapping {
+            return unsupported(format!("softcapping of attention scores at {cap}"));
+        }
+        if !is_gemma4 && let Some(cap) = self.final_logit_softcapping {
+            return unsupported(format!("softcapping of logits at {cap}"));
+        }
+        if !is_gemma4 && self.has_proportional_rope() {
+            return unsupported("proportional RoPE in another model than Gemma 4");
+        }
+        if architecture.is_gemma() && self.attention_bias == Some(true) {
+            return unsupported("attention_bias: Gemma's attention must have no bias");
+        }
+        let factor = self.rotary_fraction(architecture);
+        if factor != 1.0 && architecture != Architecture::Phi3 && !architecture.is_qwen35() {
+            return unsupported(format!(
+                "partial_rotary_factor is {factor}; only 1 is supported"
+            ));
+        }
+        Ok(())
     }
 
     fn check_supported(&self, architecture: Architecture) -> Result<()> {
@@ -358,9 +420,10 @@ impl HfConfig {
                  supported"
             ));
         }
-        let known: &[&str] = match architecture {
-            Architecture::Gemma3 => &["gelu_pytorch_tanh"],
-            _ => &["silu", "swish"],
+        let known: &[&str] = if architecture.is_gemma() {
+            &["gelu_pytorch_tanh"]
+        } else {
+            &["silu", "swish"]
         };
         if let Some(act) = self.hidden_activation.as_ref().or(self.hidden_act.as_ref())
             && !known.contains(&act.as_str())
@@ -370,10 +433,7 @@ impl HfConfig {
                 known[0]
             ));
         }
-        if let Some(cap) = self.attn_logit_softcapping.or(self.final_logit_softcapping) {
-            return unsupported(format!("softcapping of logits at {cap}"));
-        }
-        if self.use_bidirectional_attention == Some(true) {
+        if self.use_bidirectional_attention == true || self.use_bidirectional_attention == "all" {
             return unsupported("use_bidirectional_attention: only causal attention is supported");
         }
         if self.conv_bias == Some(true) {
@@ -391,12 +451,7 @@ impl HfConfig {
         if self.rope_interleaved == Some(true) {
             return unsupported("rope_interleaved; only half-split RoPE is supported");
         }
-        let factor = self.rotary_fraction(architecture);
-        if factor != 1.0 && architecture != Architecture::Phi3 && !architecture.is_qwen35() {
-            return unsupported(format!(
-                "partial_rotary_factor is {factor}; only 1 is supported"
-            ));
-        }
+        self.check_family_features(architecture)?;
         if let Some(quantization) = &self.quantization_config {
             let method = quantization["quant_method"].as_str();
             return unsupported(format!(

@@ -105,4 +105,12 @@ pub struct SlidingWindow {
     /// The RoPE base of the sliding-window layers, if it differs from that of the full attention
     /// layers.
     pub rope_theta: Option<f32>,
+    /// Their head dimension, if it differs from that of the full attention layers. RoPE applies to all of it.
+    pub head_dim: Option<usize>,
+}
+
+impl SlidingWindow {
+    pub(super) fn has_own_rope(&self) -> bool {
+        self.rope_theta.is_some() || self.head_dim.is_some()
+    }
 }

@@ -9,12 +9,22 @@ use crate::lora::LoraModule::{self, Down, Gate, K, O, Q, Up, V};
 /// The prefix of module names in PEFT adapters.
 const PEFT: &str = "base_model.model.";
 const HEAD: &str = "lm_head.weight";
+/// The per-layer embeddings of all tokens, `[vocab, layers * per_layer_input_size]`.
+pub const PER_LAYER_TABLE: &str = "model.embed_tokens_per_layer.weight";
 
-/// Whether a tensor belongs to a component that Tina doesn't load: the vision encoder or the
+/// Whether a tensor belongs to a component that Tina doesn't load: a vision or audio encoder, or the
 /// multi-token prediction head.
 pub fn is_unused_tensor(stored: &str) -> bool {
     let bare = stored.strip_prefix("model.").unwrap_or(stored);
-    let parts = ["vision_tower.", "multi_modal_projector.", "visual.", "mtp."];
+    let parts = [
+        "vision_tower.",
+        "multi_modal_projector.",
+        "visual.",
+        "mtp.",
+        "audio_tower.",
+        "embed_vision.",
+        "embed_audio.",
+    ];
     parts.iter().any(|start| bare.starts_with(start))
 }
 
@@ -23,7 +33,14 @@ pub fn is_unused_tensor(stored: &str) -> bool {
 fn without_prefix(name: &str) -> Option<&str> {
     let bodies = ["language_model.model.", "model.language_model.", "model."];
     let rest = bodies.iter().find_map(|body| name.strip_prefix(body))?;
-    let parts = ["layers.", "embed_tokens.", "norm.", "embedding_norm."];
+    let parts = [
+        "layers.",
+        "embed_tokens.",
+        "norm.",
+        "embedding_norm.",
+        "embed_tokens_per_layer.",
+        "per_layer_",
+    ];
     let is_known = parts.iter().any(|part| rest.starts_with(part));
     is_known.then_some(rest)
 }
@@ -155,6 +172,20 @@ impl TensorNames {
         norms_less_one: true,
         ..Self::LLAMA
     };
+    pub const GEMMA3_MULTIMODAL: Self = Self {
+        words: Self::GEMMA3.words,
+        norms_less_one: true,
+        ..Self::MULTIMODAL
+    };
+    pub const GEMMA4: Self = Self {
+        norms_less_one: false,
+        ..Self::GEMMA3
+    };
+    pub const GEMMA4_MULTIMODAL: Self = Self {
+        body: "model.language_model.",
+        modules: "model.language_model.",
+        ..Self::GEMMA4
+    };
 
     /// Whether checkpoints store a tensor as `weight - 1`. `name` is the Llama name.
     pub fn is_stored_minus_one(&self, name: &str) -> bool {
@@ -248,6 +279,18 @@ impl TensorNames {
 }
 
 impl ModelConfig {
+    /// Whether a stored tensor is for the keys or values of a layer that attends to another layer's.
+    /// Published checkpoints have such tensors, and transformers ignores them too.
+    pub(crate) fn is_replaced_by_shared_kv(&self, stored: &str) -> bool {
+        let in_layer = without_prefix(stored).and_then(|name| name.strip_prefix("layers."));
+        let Some((layer, name)) = in_layer.and_then(|name| name.split_once(".self_attn.")) else {
+            return false;
+        };
+        let is_shared = |layer| layer < self.layers && self.kv_source(layer).is_some();
+        let parts = ["k_proj.", "v_proj.", "k_norm.", "v_norm."];
+        layer.parse().is_ok_and(is_shared) && parts.iter().any(|part| name.starts_with(part))
+    }
+
     pub fn stored_tensors(&self) -> Vec<StoredTensor> {
         let names = self.architecture.family().names;
         let outside = self.non_layer_tensors().into_iter();

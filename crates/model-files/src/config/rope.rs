@@ -13,6 +13,13 @@ pub enum RopeScaling {
     Linear {
         factor: f32,
     },
+    /// Only the highest frequencies of a head rotate, and they are divided by `factor`. Unlike partial
+    /// RoPE, this keeps the frequencies and the pairs of the whole head.
+    Proportional {
+        /// The fraction of the pairs that rotate.
+        fraction: f32,
+        factor: f32,
+    },
     /// Llama 3.1 divides low frequencies by `factor`, keeps high ones, and interpolates between
     /// them.
     Llama3 {
@@ -59,6 +66,15 @@ pub(crate) fn yarn_scale(factor: f32, multiplier: f32) -> f32 {
     0.1 * multiplier * factor.max(1.0).ln() + 1.0
 }
 
+/// The RoPE frequencies for the base `theta`, before any [`RopeScaling`].
+pub(crate) fn unscaled_frequencies(theta: f32, rotary_dim: usize) -> Vec<f32> {
+    let frequency = |i| 1.0 / theta.powf(i as f32 / rotary_dim as f32);
+    (0..rotary_dim).step_by(2).map(frequency).collect()
+}
+
+/// A model has at most its main RoPE, none, and that of its sliding-window layers.
+pub const MAX_ROPE_VARIANTS: usize = 3;
+
 /// The RoPE parameters that a group of layers shares.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RopeVariant {
@@ -75,8 +91,11 @@ impl ModelConfig {
         // The attention kernels always scale scores by 1 / √head_dim. If a model has another
         // softmax scale, the ratio is folded into RoPE's cosines and sines: queries and keys are
         // each multiplied by its square root.
-        let width = (self.head_dim as f32).sqrt();
-        let share = (self.multipliers.attention).map_or(1.0, |own| (own * width).sqrt());
+        let share_for = |head_dim: usize| {
+            let width = (head_dim as f32).sqrt();
+            (self.multipliers.attention).map_or(1.0, |own| (own * width).sqrt())
+        };
+        let share = share_for(self.head_dim);
         let (frequencies, factor) = self.rope_frequencies();
         let mut all = vec![RopeVariant {
             frequencies,
@@ -88,10 +107,14 @@ impl ModelConfig {
                 factor: share,
             });
         }
-        if let Some(theta) = self.window.as_ref().and_then(|window| window.rope_theta) {
+        if let Some(window) = self.window.as_ref().filter(|window| window.has_own_rope()) {
+            let theta = window.rope_theta.unwrap_or(self.rope_theta);
             all.push(RopeVariant {
-                frequencies: self.unscaled_frequencies(theta),
-                factor: share,
+                frequencies: unscaled_frequencies(
+                    theta,
+                    window.head_dim.unwrap_or(self.rotary_dim),
+                ),
+                factor: share_for(window.head_dim.unwrap_or(self.head_dim)),
             });
         }
         all
@@ -99,23 +122,17 @@ impl ModelConfig {
 
     /// The index of a layer's RoPE variant in [`ModelConfig::rope_variants`].
     pub fn rope_index(&self, layer: usize) -> usize {
-        match self.window_at(layer).and_then(|window| window.rope_theta) {
+        match self.window_at(layer).filter(|window| window.has_own_rope()) {
             Some(_) => 1 + usize::from(!self.no_rope_layers.is_empty()),
             None => usize::from(self.no_rope_layers.contains(&layer)),
         }
-    }
-
-    /// The RoPE frequencies for the base `theta`, before any [`RopeScaling`].
-    pub(crate) fn unscaled_frequencies(&self, theta: f32) -> Vec<f32> {
-        let frequency = |i| 1.0 / theta.powf(i as f32 / self.rotary_dim as f32);
-        (0..self.rotary_dim).step_by(2).map(frequency).collect()
     }
 
     /// Returns the `rotary_dim / 2` RoPE frequencies in radians per position, and the scale of the
     /// cosines and sines, as `transformers` computes them.
     pub fn rope_frequencies(&self) -> (Vec<f32>, f32) {
         let dim = self.rotary_dim as f32;
-        let plain = self.unscaled_frequencies(self.rope_theta);
+        let plain = unscaled_frequencies(self.rope_theta, self.rotary_dim);
         let divided = |factors: &[f32]| plain.iter().zip(factors).map(|(w, f)| w / f).collect();
         match self.rope_scaling {
             RopeScaling::Factors { ref factors } => (divided(factors), 1.0),
@@ -125,6 +142,12 @@ impl ModelConfig {
             } => (divided(factors), attention_factor),
             RopeScaling::None => (plain, 1.0),
             RopeScaling::Linear { factor } => (plain.iter().map(|f| f / factor).collect(), 1.0),
+            RopeScaling::Proportional { fraction, factor } => {
+                let rotated = plain.iter().take((fraction * dim / 2.0) as usize);
+                let mut frequencies: Vec<f32> = rotated.map(|f| f / factor).collect();
+                frequencies.resize(plain.len(), 0.0);
+                (frequencies, 1.0)
+            }
             RopeScaling::Llama3 {
                 factor,
                 low_freq_factor,

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 
 mod files;
+mod gemma;
 
 fn smollm2() -> Value {
     json!({
@@ -48,9 +49,14 @@ fn llama_is_read_with_every_field() {
             tied_embeddings: true,
             qkv_bias: false,
             qk_norm: false,
+            value_norm: false,
             attention_gate: false,
             recurrent: None,
             window: None,
+            shared_kv: None,
+            per_layer_input_size: 0,
+            layer_scalars: false,
+            logit_softcap: None,
             activation: Activation::Silu,
             post_norms: false,
             no_rope_layers: Vec::new(),
@@ -226,7 +232,7 @@ fn lfm2_says_how_wide_its_mlp_would_be_without_a_gate() {
     });
     let config = with(smollm2(), changes).unwrap();
     assert_eq!(
-        (config.intermediate_size, config.attention_layers()),
+        (config.intermediate_size, config.cached_layers().count()),
         (8192, 6)
     );
     assert_eq!(config.parameter_count(), 1_170_340_608);
@@ -264,7 +270,7 @@ fn what_is_not_served_is_refused_by_name() {
             json!({"model_type": "olmo"}),
             "architecture `olmo`; supported architectures: llama, mistral, qwen2, qwen3, smollm3, \
              ministral3, mistral3, phi3, granite, granitemoehybrid, qwen3_5_text, qwen3_5, lfm2, \
-             gemma3_text",
+             gemma3_text, gemma3, gemma4_text, gemma4",
         ),
         (
             json!({"layer_types": ["full_attention", "linear_attention"]}),

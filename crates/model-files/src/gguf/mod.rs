@@ -182,6 +182,11 @@ impl ShapeMetadata<'_> {
             window: None,
             activation: Activation::Silu,
             post_norms: false,
+            value_norm: false,
+            shared_kv: None,
+            per_layer_input_size: 0,
+            layer_scalars: false,
+            logit_softcap: None,
             recurrent: self.recurrent(layers, &heads_of_layers)?,
             // GGUF doesn't store which layers have no RoPE, so use the default, as llama.cpp does.
             no_rope_layers: architecture.family().no_rope_layers(layers),

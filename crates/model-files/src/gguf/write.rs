@@ -19,7 +19,9 @@ use super::{
     yarn_log_multiplier,
 };
 use crate::{
-    config::{Architecture, LayerKind, ModelConfig, RopeScaling, StoredTensor},
+    config::{
+        Architecture, LayerKind, ModelConfig, RopeScaling, StoredTensor, unscaled_frequencies,
+    },
     error::{ModelError, Result, unsupported},
     sampling_defaults::{GGUF_PREFIX, SamplingDefaults},
     source::TextModel,
@@ -273,7 +275,7 @@ fn rope(config: &ModelConfig, name: &str, metadata: &mut Metadata) -> Result<Opt
         }
         RopeScaling::Factors { factors } => Ok(Some(factors.clone())),
         RopeScaling::Llama3 { .. } => {
-            let plain = config.unscaled_frequencies(config.rope_theta);
+            let plain = unscaled_frequencies(config.rope_theta, config.rotary_dim);
             let (own, _) = config.rope_frequencies();
             let both = plain.iter().zip(&own);
             Ok(Some(both.map(|(plain, own)| plain / own).collect()))
@@ -298,6 +300,9 @@ fn rope(config: &ModelConfig, name: &str, metadata: &mut Metadata) -> Result<Opt
             set("yarn_beta_slow", Value::F32(*beta_slow));
             set("yarn_log_multiplier", Value::F32(multiplier));
             Ok(None)
+        }
+        RopeScaling::Proportional { .. } => {
+            unsupported("proportional RoPE in a GGUF file; export a folder")
         }
         RopeScaling::Long { .. } => unsupported(
             "LongRoPE in a GGUF file. Export a folder, and convert that with llama.cpp's convert_hf_to_gguf.py",

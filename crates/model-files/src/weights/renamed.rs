@@ -7,7 +7,7 @@ use std::{
 
 use candle_core::Tensor;
 
-use super::{Weights, blocks::Blocks, check_shape, missing};
+use super::{Table, Weights, blocks::Blocks, check_shape, missing};
 use crate::{
     config::{ModelConfig, StoredTensor, TensorNames},
     error::Result,
@@ -86,6 +86,12 @@ impl Weights for RenamedWeights {
             Some(place) if place.shape == expected => self.files.blocks(&place.stored, expected),
             _ => Ok(None),
         }
+    }
+
+    fn table(&self, name: &str, expected: [usize; 2]) -> Result<Table> {
+        let place = self.places.get(name);
+        let place = place.ok_or_else(|| missing(name, &expected, "the model's files"))?;
+        self.files.table(&place.stored, expected)
     }
 
     fn is_quantised(&self, name: &str) -> bool {

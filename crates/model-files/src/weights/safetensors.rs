@@ -11,7 +11,7 @@ use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;
 
 use super::mapped::MappedFile;
-use super::{Weights, check_shape, missing};
+use super::{Table, TableValues, Weights, check_shape, missing};
 use crate::error::{ModelError, Result};
 use crate::source::read_text;
 
@@ -84,6 +84,26 @@ impl SafetensorsWeights {
             .collect()
     }
 
+    /// Finds a tensor of floats with the expected shape.
+    fn find(&self, name: &str, expected: &[usize]) -> Result<(&TensorEntry, DType)> {
+        let Some(stored) = self.tensors.get(name) else {
+            let mut paths = self.files.iter().map(|file| file.path().display());
+            return Err(missing(name, expected, &paths.join(", ")));
+        };
+        check_shape(name, &stored.shape, expected)?;
+        let dtype = match stored.dtype {
+            Dtype::F32 => DType::F32,
+            Dtype::F16 => DType::F16,
+            Dtype::BF16 => DType::BF16,
+            other => {
+                let message =
+                    format!("tensor `{name}` is of type {other}, expected F32, BF16 or F16");
+                return Err(ModelError::bad_file(stored.file.path(), message));
+            }
+        };
+        Ok((stored, dtype))
+    }
+
     fn add(&mut self, path: &Path) -> Result<Arc<MappedFile>> {
         let file = Arc::new(MappedFile::open(path)?);
         let (header, metadata) = SafeTensors::read_metadata(&file).map_err(|error| {
@@ -117,25 +137,23 @@ impl Weights for SafetensorsWeights {
     }
 
     fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor> {
-        let Some(stored) = self.tensors.get(name) else {
-            let mut paths = self.files.iter().map(|file| file.path().display());
-            return Err(missing(name, expected, &paths.join(", ")));
-        };
-        check_shape(name, &stored.shape, expected)?;
-        let dtype = match stored.dtype {
-            Dtype::F32 => DType::F32,
-            Dtype::F16 => DType::F16,
-            Dtype::BF16 => DType::BF16,
-            other => {
-                let message =
-                    format!("tensor `{name}` is of type {other}, expected F32, BF16 or F16");
-                return Err(ModelError::bad_file(stored.file.path(), message));
-            }
-        };
+        let (stored, dtype) = self.find(name, expected)?;
         let bytes = &stored.file[stored.bytes.clone()];
         let tensor = Tensor::from_raw_buffer(bytes, dtype, &stored.shape, &Device::Cpu)?;
         stored.file.release(stored.bytes.clone());
         Ok(tensor)
+    }
+
+    fn table(&self, name: &str, expected: [usize; 2]) -> Result<Table> {
+        let (stored, dtype) = self.find(name, &expected)?;
+        Ok(Table {
+            values: TableValues::Mapped {
+                file: Arc::clone(&stored.file),
+                start: stored.bytes.start,
+                dtype,
+            },
+            width: expected[1],
+        })
     }
 }
 
@@ -195,6 +213,26 @@ mod tests {
         let weights = open(&file()).unwrap();
         let w = weights.load("w", &[2, 3]).unwrap();
         assert_eq!(w.to_vec2::<f32>().unwrap(), [[0., 1., 2.], [3., 4., 5.]]);
+    }
+
+    #[test]
+    fn a_table_reads_rows_of_any_type_from_the_mapped_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("model.safetensors");
+        let values = Tensor::new(&[[0f32, 1.5], [-2.0, 3.0], [4.0, -0.25]], &Device::Cpu).unwrap();
+        let types = [DType::F32, DType::F16, DType::BF16];
+        let tensors = types.map(|dtype| (dtype.as_str(), values.to_dtype(dtype).unwrap()));
+        safetensors::serialize_to_file(tensors, None, &path).unwrap();
+
+        for dtype in types {
+            let weights = SafetensorsWeights::open(&path).unwrap();
+            let table = weights.table(dtype.as_str(), [3, 2]).unwrap();
+            drop(weights);
+            assert!(matches!(table.values, TableValues::Mapped { .. }));
+            let mut row = [0.0; 2];
+            table.read_row(2, &mut row);
+            assert_eq!(row, [4.0, -0.25], "{dtype:?}");
+        }
     }
 
     #[test]

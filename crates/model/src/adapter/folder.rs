@@ -126,8 +126,8 @@ impl AdapterFolder {
         if self.excludes_layers() {
             return RequiredLayers::None;
         }
-        // Tina's list of modules can't name single layers, or those that only transformers implements.
-        if self.is_partial() || model.transformers.is_some() {
+        // Tina's list of modules can't name single layers, and says nothing about further modules.
+        if self.is_partial() || model.has_unnamed_modules() {
             return RequiredLayers::Named(self.target_names().map(str::to_owned).collect());
         }
         RequiredLayers::All

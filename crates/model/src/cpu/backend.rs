@@ -82,10 +82,10 @@ impl Backend for CpuModel {
     }
 
     fn kv_storage(&self, config: &ModelConfig, max_pages: usize) -> Box<dyn KvStorage> {
+        let layers = config.cached_layers().map(|layer| config.heads_of(layer));
         Box::new(CpuPages::new(
-            self.heads,
+            &Vec::from_iter(layers),
             self.kv_dtype(),
-            config.attention_layers(),
             config.state_floats(),
             max_pages,
         ))

@@ -4,8 +4,8 @@
 //! gradient, and LoRA gradients are accumulated over micro-batches.
 
 use super::{
-    Activations, CpuLayer, CpuMixer, CpuModel, LayerLora, RmsNorm, RopeAngles, Workspace,
-    resize_buffer,
+    Activations, CpuLayer, CpuMixer, CpuModel, KeysAndValues, LayerLora, RmsNorm, RopeAngles,
+    Workspace, resize_buffer,
 };
 use crate::{
     gradients::LayerGradients,
@@ -24,6 +24,8 @@ pub(crate) struct LayerBackward<'a> {
     /// The RoPE angles, with one entry for each RoPE configuration of the model.
     pub(crate) rope: &'a [RopeAngles],
     pub(crate) segments: &'a [Segment],
+    /// The keys and values of each of [`ModelConfig::kv_sources`](crate::ModelConfig::kv_sources).
+    pub(crate) shared_kv: &'a [KeysAndValues],
     /// The tolerance of gradient filtering, which is off at 0.
     pub(super) gradient_filter: f32,
 }
@@ -39,6 +41,10 @@ impl RmsNorm {
 impl LayerBackward<'_> {
     /// Replaces `d`, the gradient of the layer's output `[rows, hidden]`, with that of its input.
     pub(super) fn run(&mut self, d: &mut Vec<f32>, w: &mut Workspace) -> Result<()> {
+        if let Some(scalar) = self.layer.norms.scalar {
+            elementwise::scale(d, scalar);
+        }
+        self.per_layer_input(d, w)?;
         self.mlp(d, w)?;
         self.output(w)?;
         let (layer, a) = (self.layer, self.activations);

@@ -3,10 +3,30 @@
 use std::sync::{Arc, Mutex};
 
 use half::bf16;
+use tina_model_files::LoraModule;
 
 use super::{OperandBuffer, linear_backward::SelectedRows, mlp_backward::SelectedMlpRows};
-use crate::kernels::matmul::FrozenMatrix;
+use crate::kernels::{matmul::FrozenMatrix, memory::temporary_zeros};
 use crate::lock;
+
+/// The LoRA down-projection s x Aᵀ of each module, `[rows, rank]`.
+pub(crate) type LoraHidden = [Vec<f32>; LoraModule::COUNT];
+
+/// The keys after RoPE and the values that several layers attend to, or their gradients.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KeysAndValues {
+    pub(crate) k: Vec<f32>,
+    pub(crate) v: Vec<f32>,
+}
+
+impl KeysAndValues {
+    pub(crate) fn zeros_like(&self) -> Self {
+        Self {
+            k: temporary_zeros(self.k.len()),
+            v: temporary_zeros(self.v.len()),
+        }
+    }
+}
 
 /// The activations that a layer's forward pass saves for its backward pass, in row-major f32.
 #[derive(Debug, Default)]
@@ -17,11 +37,11 @@ pub(crate) struct Activations {
     pub(crate) raw_q: Vec<f32>,
     /// Keys before `k_norm`, `[rows, keys * width]`.
     pub(crate) raw_k: Vec<f32>,
-    /// Values before the short convolution of a recurrent layer.
+    /// Values before their norm, or before the short convolution of a recurrent layer.
     pub(crate) raw_v: Vec<f32>,
     /// Queries after RoPE, `[rows, queries * width]`.
     pub(crate) q: Vec<f32>,
-    /// Keys after RoPE, `[rows, keys * width]`.
+    /// Keys after RoPE, `[rows, keys * width]`. Like `v`, this is empty if the layer has none of its own.
     pub(crate) k: Vec<f32>,
     /// The attention values, `[rows, keys * width]`.
     pub(crate) v: Vec<f32>,
@@ -37,16 +57,21 @@ pub(crate) struct Activations {
     pub(crate) gates: Vec<f32>,
     /// The softmax statistics for the backward pass of attention.
     pub(crate) stats: Vec<f32>,
-    /// The outputs of attention and the MLP before their output norms (Gemma), `[rows, hidden]`.
-    pub(crate) results: [Vec<f32>; 2],
+    /// The outputs of attention, the MLP and the per-layer embedding before their output norms (Gemma),
+    /// `[rows, hidden]`.
+    pub(crate) results: [Vec<f32>; 3],
     /// The residual stream after attention, `[rows, hidden]`.
     pub(crate) post_attn_residual: Vec<f32>,
     /// The output of the MLP's `gate_proj`, `[rows, intermediate]`.
     pub(crate) gate: Vec<f32>,
     /// The output of the MLP's `up_proj`, `[rows, intermediate]`.
     pub(crate) up: Vec<f32>,
-    /// The LoRA down-projection s x Aᵀ of each module, `[rows, rank]`.
-    pub(crate) lora_hidden: [Vec<f32>; 7],
+    /// The residual stream after the MLP, if a per-layer embedding is added to it.
+    pub(crate) post_mlp_residual: Vec<f32>,
+    /// That embedding and its gate before GELU, `[rows, per_layer_input_size]`.
+    pub(crate) per_layer_input: Vec<f32>,
+    pub(crate) per_layer_gate: Vec<f32>,
+    pub(crate) lora_hidden: LoraHidden,
 }
 
 impl Activations {
@@ -69,12 +94,16 @@ impl Activations {
             post_attn_residual,
             gate,
             up,
+            post_mlp_residual,
+            per_layer_input,
+            per_layer_gate,
             lora_hidden,
         } = self;
         let buffers = [input, raw_q, raw_k, raw_v, q, k, v, attn_output]
             .into_iter()
             .chain([ungated, output_gate, gate_inputs, gates, stats])
             .chain([post_attn_residual, gate, up])
+            .chain([post_mlp_residual, per_layer_input, per_layer_gate])
             .chain(results)
             .chain(lora_hidden);
         let floats: usize = buffers.map(Vec::capacity).sum();
@@ -114,6 +143,8 @@ pub(crate) struct BackwardBuffers {
     pub(crate) q: Vec<f32>,
     pub(crate) k: Vec<f32>,
     pub(crate) v: Vec<f32>,
+    /// The gradients of shared keys and values, summed over the layers that the backward pass has left.
+    pub(crate) shared_kv: Vec<KeysAndValues>,
     /// The gradients of DeltaNet's decay and beta.
     pub(crate) gates: Vec<f32>,
     /// Scratch space for an intermediate gradient, such as that of a norm's input.

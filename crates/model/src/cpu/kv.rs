@@ -15,24 +15,49 @@ const SLAB_BYTES: usize = 16 << 20;
 
 #[derive(Debug)]
 pub(crate) struct CpuPages {
-    pages: Pages,
+    /// Layers with equal heads share one [`Pages`]. A page has the same id in all of them.
+    groups: Vec<Pages>,
+    /// The group of each layer, and the layer's index within it.
+    layers: Vec<(usize, usize)>,
+    slab_pages: usize,
+    count: usize,
     page_bytes: usize,
     /// The number of floats in a sequence's recurrent state.
     state_floats: usize,
 }
 
 impl CpuPages {
+    /// `layers` has the heads of each layer with a KV cache.
     pub(crate) fn new(
-        heads: Heads,
+        layers: &[Heads],
         dtype: KvDtype,
-        layers: usize,
         state_floats: usize,
         max_pages: usize,
     ) -> Self {
-        let page_bytes = Pages::page_bytes(heads, dtype, layers);
-        let slab = (SLAB_BYTES / page_bytes.max(1)).clamp(1, max_pages);
+        let mut kinds: Vec<(Heads, usize)> = Vec::new();
+        let mut places = Vec::with_capacity(layers.len());
+        for heads in layers {
+            let group = kinds.iter().take_while(|(own, _)| own != heads).count();
+            if group == kinds.len() {
+                kinds.push((*heads, 0));
+            }
+            places.push((group, kinds[group].1));
+            kinds[group].1 += 1;
+        }
+
+        let page_bytes: usize = layers
+            .iter()
+            .map(|heads| Pages::page_bytes(*heads, dtype, 1))
+            .sum();
+        let slab_pages = (SLAB_BYTES / page_bytes.max(1))
+            .clamp(1, max_pages)
+            .next_power_of_two();
+        let group = |(heads, layers)| Pages::new(heads, dtype, layers, slab_pages);
         Self {
-            pages: Pages::new(heads, dtype, layers, slab),
+            groups: kinds.into_iter().map(group).collect(),
+            layers: places,
+            slab_pages,
+            count: 0,
             page_bytes,
             state_floats,
         }
@@ -50,11 +75,16 @@ impl KvStorage for CpuPages {
     }
 
     fn count(&self) -> usize {
-        self.pages.count()
+        self.count
     }
 
     fn grow(&mut self) -> Result<Range<u32>> {
-        Ok(self.pages.grow())
+        for pages in &mut self.groups {
+            pages.grow();
+        }
+        let first = self.count as u32;
+        self.count += self.slab_pages;
+        Ok(first..self.count as u32)
     }
 
     fn shrink(&mut self, _used: usize) {}
@@ -64,11 +94,15 @@ impl KvStorage for CpuPages {
     }
 
     fn copy(&mut self, from: u32, to: u32) {
-        self.pages.copy(from, to);
+        for pages in &mut self.groups {
+            pages.copy(from, to);
+        }
     }
 
     fn copy_position(&mut self, from: (u32, usize), to: (u32, usize)) -> Result<()> {
-        self.pages.copy_position(from, to);
+        for pages in &mut self.groups {
+            pages.copy_position(from, to);
+        }
         Ok(())
     }
 
@@ -92,9 +126,9 @@ impl PassStates {
 
 impl KvCache {
     /// Stores k and v in the cache, and computes paged attention for one layer on a CPU. Prefill
-    /// rows come first, followed by decode rows. `layer` counts only layers with attention, and
+    /// rows come first, followed by decode rows. `layer` counts only layers with a KV cache, and
     /// `window` is the sliding window in tokens. q and out are `[rows, queries * width]`, and k and
-    /// v are `[rows, keys * width]`.
+    /// v are `[rows, keys * width]`, or empty if an earlier layer of the pass has stored them.
     pub(crate) fn attend_rows(
         &mut self,
         prompts: &[(&PendingPrefill, usize)],
@@ -104,9 +138,13 @@ impl KvCache {
         [q, k, v]: [&[f32]; 3],
         out: &mut [f32],
     ) -> Result<()> {
-        let (CpuPages { pages, .. }, spans) = self.pages_of_pass(prompts, plan, window)?;
-        let writes = plan.writes.get_or_init(|| PageWrites::new(&spans));
-        pages.write(layer, writes, k, v);
+        let (CpuPages { groups, layers, .. }, spans) = self.pages_of_pass(prompts, plan, window)?;
+        let (group, layer) = layers[layer];
+        let pages = &mut groups[group];
+        if !k.is_empty() {
+            let writes = plan.writes.get_or_init(|| PageWrites::new(&spans));
+            pages.write(layer, writes, k, v);
+        }
         attention::attend(pages, layer, &spans, q, out, None);
         Ok(())
     }

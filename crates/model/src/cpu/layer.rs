@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::{
-    Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, LayerLora, Operand,
-    RmsNorm, RopeAngles, Workspace, resize_buffer,
+    Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, LayerLora, LoraHidden,
+    Operand, RmsNorm, RopeAngles, Workspace, resize_buffer,
 };
 use crate::kernels::{
     delta_net::DeltaRows,
@@ -18,7 +18,7 @@ use tina_model_files::{Result, lora::LoraModule};
 /// batch when training.
 pub(crate) trait Attend {
     /// Computes causal attention. `q` and `attn_output` are `[rows, queries * width]`, and `k` and
-    /// `v` are `[rows, keys * width]`.
+    /// `v` are `[rows, keys * width]`, or empty if the layer attends to another layer's.
     fn attend(&mut self, layer: &Attention, activations: &mut Activations) -> Result<()>;
 
     /// Applies a causal convolution to `x`.
@@ -29,12 +29,21 @@ pub(crate) trait Attend {
     fn run_delta_net(&mut self, states: &Range<usize>, rows: DeltaRows<'_>, out: &mut [f32]);
 }
 
+/// What a pass computes once from its tokens and positions, for all layers.
+#[derive(Debug, Default)]
+pub(crate) struct PassInputs {
+    /// The RoPE angles, with one entry for each RoPE configuration of the model.
+    pub(crate) rope: Vec<RopeAngles>,
+    /// See [`CpuModel::embed_per_layer`].
+    pub(crate) per_layer: Vec<f32>,
+}
+
 /// The inputs for the forward pass of one layer.
 pub(crate) struct LayerForward<'a> {
     pub(crate) model: &'a CpuModel,
     pub(crate) layer: &'a CpuLayer,
-    /// The RoPE angles, with one entry for each RoPE configuration of the model.
-    pub(crate) rope: &'a [RopeAngles],
+    pub(crate) index: usize,
+    pub(crate) inputs: &'a PassInputs,
     lora: Option<LayerLora<'a>>,
 }
 
@@ -47,16 +56,34 @@ impl RmsNorm {
 }
 
 impl CpuModel {
+    /// Writes the first layer's input to `x`, and returns what all layers need.
+    pub(super) fn start_pass(
+        &self,
+        tokens: &[u32],
+        positions: &[u32],
+        x: &mut Vec<f32>,
+        w: &mut Workspace,
+    ) -> PassInputs {
+        self.embed(tokens, x);
+        let mut per_layer = Vec::new();
+        self.embed_per_layer(tokens, x, &mut per_layer, w);
+        PassInputs {
+            rope: self.rotary.angles(positions),
+            per_layer,
+        }
+    }
+
     pub(super) fn layer<'a>(
         &'a self,
         index: usize,
-        rope: &'a [RopeAngles],
+        inputs: &'a PassInputs,
         lora: Option<LayerLora<'a>>,
     ) -> LayerForward<'a> {
         LayerForward {
             model: self,
             layer: &self.layers[index],
-            rope,
+            index,
+            inputs,
             lora,
         }
     }
@@ -72,9 +99,9 @@ impl LayerForward<'_> {
         attend: &mut dyn Attend,
         w: &mut Workspace,
     ) -> Result<()> {
-        use LoraModule::{Down, Gate, O, Up};
+        use LoraModule::{Down, Gate, O, PerLayerGate, Up};
         let (model, norms, buffer) = (self.model, &self.layer.norms, &mut w.scratch.operand);
-        let input_width = |module: LoraModule| self.layer.linears[module as usize].forward.inner();
+        let input_width = |module: LoraModule| self.layer.linears[module].forward.inner();
         let x = model.normed(&norms.input, &a.input, &mut w.normed, buffer);
         let heads = &mut w.inner;
         match &self.layer.mixer {
@@ -82,7 +109,7 @@ impl LayerForward<'_> {
             CpuMixer::DeltaNet(net) => self.delta_net(net, x, a, attend, heads)?,
             CpuMixer::Convolution(kernel) => self.gated_convolution(kernel, x, a, attend)?,
         }
-        let (lora_hidden, [mixer_result, mlp_result]) = (&mut a.lora_hidden, &mut a.results);
+        let (lora_hidden, [mixer_result, mlp_result, _]) = (&mut a.lora_hidden, &mut a.results);
         let x = model.operand(&a.attn_output, input_width(O), buffer);
         self.linear_onto(
             O,
@@ -105,22 +132,40 @@ impl LayerForward<'_> {
         let rounded = buffer.bf16_rows(model.format, a.gate.len());
         rows::gate_mul(model.activation, &a.gate, &a.up, &mut w.inner, rounded);
         let x = buffer.finish(model.format, &w.inner, input_width(Down));
-        self.linear_onto(Down, x, lora_hidden, &a.post_attn_residual, mlp_result, out)
+        let residual = &a.post_attn_residual;
+        if self.layer.linears.get(PerLayerGate).is_some() {
+            self.linear_onto(
+                Down,
+                x,
+                lora_hidden,
+                residual,
+                mlp_result,
+                &mut a.post_mlp_residual,
+            )?;
+            self.add_per_layer_input(a, out, w)?;
+        } else {
+            self.linear_onto(Down, x, lora_hidden, residual, mlp_result, out)?;
+        }
+
+        if let Some(scalar) = norms.scalar {
+            elementwise::scale(out, scalar);
+        }
+        Ok(())
     }
 
-    /// Applies `o_proj` or `down_proj` to x, adds the residual, and writes the sum to `out`. If the
+    /// Applies a projection to x, adds the residual, and writes the sum to `out`. If the
     /// layer normalizes the projection's output (Gemma), `result` receives that output before the
     /// norm.
-    fn linear_onto(
+    pub(super) fn linear_onto(
         &self,
         module: LoraModule,
         x: Operand<'_>,
-        lora_hidden: &mut [Vec<f32>; 7],
+        lora_hidden: &mut LoraHidden,
         residual: &[f32],
         result: &mut Vec<f32>,
         out: &mut Vec<f32>,
     ) -> Result<()> {
-        let Some(norm) = &self.layer.norms.results[usize::from(module == LoraModule::Down)] else {
+        let Some(norm) = self.layer.norms.result_of(module) else {
             return self.linear(module, x, lora_hidden, Addend::Rows(residual), out);
         };
         self.linear(module, x, lora_hidden, Addend::Nothing, result)?;
@@ -136,7 +181,7 @@ impl LayerForward<'_> {
         &self,
         module: LoraModule,
         x: Operand<'_>,
-        lora_hidden: &mut [Vec<f32>; 7],
+        lora_hidden: &mut LoraHidden,
         add: Addend<'_>,
         out: &mut Vec<f32>,
     ) -> Result<()> {
@@ -147,7 +192,7 @@ impl LayerForward<'_> {
     pub(crate) fn linears<const N: usize>(
         &self,
         x: Operand<'_>,
-        lora_hidden: &mut [Vec<f32>; 7],
+        lora_hidden: &mut LoraHidden,
         outputs: [Output<'_>; N],
     ) -> Result<()> {
         if let Some(lora) = &self.lora {
@@ -157,7 +202,7 @@ impl LayerForward<'_> {
 
         let mut projections = Vec::with_capacity(N);
         for Output { module, add, out } in outputs {
-            let linear = &self.layer.linears[module as usize];
+            let linear = &self.layer.linears[module];
             let mut epilogue = Epilogue {
                 bias: linear.bias.as_deref(),
                 lora: None,

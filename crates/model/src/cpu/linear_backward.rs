@@ -50,7 +50,7 @@ impl LayerBackward<'_> {
         }
 
         let lora_hidden = &self.activations.lora_hidden[module as usize];
-        let width = self.layer.linears[module as usize].forward.columns();
+        let width = self.layer.linears[module].forward.columns();
         let selection = RowSelection::from_matrix(d, width, self.gradient_filter);
         let mut kept = mem::take(&mut scratch.selected);
         selection.gather(x, &mut kept.x);
@@ -111,7 +111,7 @@ impl LayerBackward<'_> {
             lora_hidden,
             mask,
         } = rows;
-        let linear = &self.layer.linears[module as usize];
+        let linear = &self.layer.linears[module];
         let inner = linear.forward.inner();
         resize_buffer(d_x, x.len());
         let w = linear.for_gradients(&mut scratch.weight);

@@ -4,7 +4,10 @@ use std::sync::{Arc, Mutex};
 
 use super::{CpuLayer, CpuLinear, CpuMixer, CpuModel, Matrix};
 use crate::{
-    kernels::matmul::{WeightFormat, fastest_format, fastest_vector_format},
+    kernels::{
+        matmul::{WeightFormat, fastest_format, fastest_vector_format},
+        softcap::Softcap,
+    },
     load::{LinearSpec, Loader, RmsNorm},
     rotary::RotaryEmbedding,
 };
@@ -52,10 +55,12 @@ impl Loader<'_> {
             });
         }
         Ok(CpuModel {
-            heads: config.shape_of_heads(),
             format,
             embedding,
             lm_head,
+            softcap: config.logit_softcap.map(Softcap),
+            per_layer: self.per_layer_embedding(linear)?,
+            kv_sources: config.kv_sources().len(),
             layers,
             norm: self.final_norm()?,
             rotary: RotaryEmbedding::new(config),

@@ -15,8 +15,23 @@ const F32: usize = size_of::<f32>();
 const BF16: usize = size_of::<half::bf16>();
 
 /// The number of LoRA hidden activations (x Aᵀ) for one token, over all modules of a layer.
-fn lora_hidden_floats(lora: Option<&LoraConfig>) -> usize {
-    lora.map_or(0, |lora| lora.rank * lora.target_modules.len())
+fn lora_hidden_floats(config: &ModelConfig, lora: Option<&LoraConfig>) -> usize {
+    let modules = |lora: &LoraConfig| {
+        config
+            .modules_of(0)
+            .filter(|module| lora.adapts(*module))
+            .count()
+    };
+    lora.map_or(0, |lora| lora.rank * modules(lora))
+}
+
+/// The floats per token that a pass holds for all layers: the per-layer embeddings with the projection
+/// that they come from, and the shared keys and values with their gradients.
+fn shared_floats(config: &ModelConfig) -> usize {
+    let sources = config.kv_sources().into_iter();
+    let keys: usize = sources.map(|layer| config.heads_of(layer).key_row()).sum();
+    let row = config.per_layer_input_row();
+    4 * keys + row + row.saturating_sub(config.max_intermediate_size())
 }
 
 /// Adds up the CPU memory of the saved activations, the scratch buffers and the kernels.
@@ -30,10 +45,10 @@ pub(super) fn pass_memory(
     let Widths {
         q, k, v, result, ..
     } = widths;
-    let (hidden, inner) = (config.hidden_size, config.intermediate_size);
+    let (hidden, inner) = (config.hidden_size, config.max_intermediate_size());
     // A layer also saves its input, the residual after attention, the softmax statistics, gate, up,
     // and the LoRA hidden activations.
-    let rest = 2 * hidden + heads.stats_row() + 2 * inner + lora_hidden_floats(lora);
+    let rest = 2 * hidden + heads.stats_row() + 2 * inner + lora_hidden_floats(config, lora);
     let layer = q + k + v + result + widths.raw + widths.gates + rest;
     // For each token the scratch buffers hold eight hidden-size vectors, four MLP-size vectors, the
     // attention output, q, k, v, the RoPE angles, and one LoRA vector.
@@ -52,7 +67,7 @@ pub(super) fn pass_memory(
     let rank = lora.map_or(0, |lora| lora.rank);
     let (weights, packed_again) = model.weight_bytes();
     let floats = 8 * hidden + 4 * widest_matmul + q + result + k + v + temp + heads.width + rank;
-    let mut working = packed_again + rows * F32 * floats;
+    let mut working = packed_again + rows * F32 * (floats + shared_floats(config));
     let widest = hidden.max(inner).max(q).max(v);
     let (vocab, targets) = (config.vocab_size, shape.targets);
     let kept = CpuModel::probability_bytes(model.format, targets, vocab).unwrap_or(0);
@@ -70,7 +85,10 @@ pub(super) fn pass_memory(
     }
     // Each thread has buffers for one row's exponentials and for the token IDs that survive top-k
     // and top-p.
-    let scratch = thread_pool::max_threads() * vocab * (F32 + size_of::<u32>());
+    let mut scratch = thread_pool::max_threads() * vocab * (F32 + size_of::<u32>());
+    if config.logit_softcap.is_some() {
+        scratch += thread_pool::max_threads() * vocab * F32;
+    }
     PassMemory {
         weights,
         layers: config.layers,
@@ -109,7 +127,7 @@ struct Widths {
     result: usize,
     /// Queries, keys and values before a norm or a convolution.
     raw: usize,
-    /// The gates, the ungated output, and the inputs of the output norms.
+    /// The gates, the ungated output, the inputs of the output norms, and what a per-layer embedding needs.
     gates: usize,
 }
 
@@ -119,18 +137,21 @@ impl Widths {
         let (q, k) = (heads.query_row(), heads.key_row());
         let normed = |width: usize| if config.qk_norm { width } else { 0 };
         let gated = if config.attention_gate { q } else { 0 };
-        let results = if config.post_norms {
+        let mut results = if config.post_norms {
             2 * config.hidden_size
         } else {
             0
         };
+        if config.per_layer_input_size > 0 {
+            results += 2 * (config.hidden_size + config.per_layer_input_size);
+        }
         let Some(net) = &config.recurrent else {
             return Self {
                 q,
                 k,
                 v: k,
                 result: q,
-                raw: normed(q) + normed(k),
+                raw: normed(q) + normed(k) + usize::from(config.value_norm) * k,
                 gates: 2 * gated + results,
             };
         };

@@ -45,7 +45,7 @@ impl LayerBackward<'_> {
     /// Runs [`Self::mlp_rows`] on the tokens that the filter keeps for `down_proj`, and returns
     /// them. The MLP treats each token separately, so the others have no gradient anywhere in it.
     fn selected_mlp_rows(&mut self, d: &[f32], w: &mut Workspace) -> Result<RowSelection> {
-        let width = self.layer.linears[Down as usize].forward.columns();
+        let width = self.layer.linears[Down].forward.columns();
         let selection = RowSelection::from_matrix(d, width, self.gradient_filter);
         let mut kept = mem::take(&mut w.scratch.selected_mlp);
         selection.gather(d, &mut kept.d);

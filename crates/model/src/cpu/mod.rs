@@ -10,6 +10,7 @@
 //! - `training`: training passes with activation checkpointing; `vocabulary`: log-probs and their
 //!   gradient
 //! - `buffers`: activation and scratch buffers, which are allocated once
+//! - `per_layer`: per-layer embeddings, forward and backward
 //! - `operand`: the conversion of matmul inputs
 //! - `mixers`: attention and the recurrent layers; `kv`: the pages of the KV cache
 //! - `backend`: the implementation of the trait; `load`: packs the weights; `memory`: its estimates
@@ -28,6 +29,7 @@ mod memory;
 mod mixers;
 mod mlp_backward;
 mod operand;
+mod per_layer;
 mod reuse;
 mod sampled_rows;
 mod sampling;
@@ -36,31 +38,32 @@ mod top_k;
 mod training;
 mod vocabulary;
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
     attention::Attention,
     dropout::{DropMask, Dropout},
     kernels::{
-        attention::{Heads, KvDtype},
+        attention::KvDtype,
         matmul::{Epilogue, FrozenMatrix, WeightFormat, matmul, matmul_scaled},
         memory::resize_buffer,
         row_selection::RowSelection,
-        rows, thread_pool,
+        rows,
+        softcap::Softcap,
+        thread_pool,
     },
-    load::{LayerNorms, RmsNorm},
+    load::{LayerLinears, LayerNorms, PerLayerEmbedding, RmsNorm},
     lock,
-    rotary::{CosSin, RopeAngles, RotaryEmbedding},
+    rotary::{RopeAngles, RotaryEmbedding},
 };
 use tina_model_files::{Result, config::Activation, lora::LoraModule, weights::blocks::Blocks};
 
 pub(crate) use backend::{load, prepare_adapter};
-pub(crate) use buffers::{ActivationPool, Activations, Scratch, Workspace};
-pub(crate) use layer::Attend;
+pub(crate) use buffers::{
+    ActivationPool, Activations, KeysAndValues, LoraHidden, Scratch, Workspace,
+};
+pub(crate) use layer::{Attend, PassInputs};
 use mixers::{CpuConvolution, CpuMixer};
 pub(crate) use operand::{Operand, OperandBuffer};
 pub(crate) use sampled_rows::SampledRows;
@@ -69,10 +72,13 @@ pub(crate) use training::CpuActivations;
 /// A model's frozen weights, packed for the CPU's kernels.
 #[derive(Debug)]
 pub(crate) struct CpuModel {
-    pub(crate) heads: Heads,
     pub(crate) format: WeightFormat,
     pub(crate) embedding: CpuLinear,
     pub(crate) lm_head: Option<CpuLinear>,
+    pub(crate) softcap: Option<Softcap>,
+    pub(crate) per_layer: Option<PerLayerEmbedding<CpuLinear>>,
+    /// The number of layers whose keys and values other layers attend to.
+    pub(crate) kv_sources: usize,
     pub(crate) layers: Vec<CpuLayer>,
     pub(crate) norm: RmsNorm,
     pub(crate) rotary: RotaryEmbedding,
@@ -88,8 +94,7 @@ pub(crate) struct CpuModel {
 #[derive(Debug)]
 pub(crate) struct CpuLayer {
     pub(crate) norms: LayerNorms,
-    /// The Q, K, V, O, gate, up and down projections, in the order of [`LoraModule::ALL`].
-    pub(crate) linears: [CpuLinear; 7],
+    pub(crate) linears: LayerLinears<CpuLinear>,
     pub(crate) mixer: CpuMixer,
 }
 
@@ -215,10 +220,10 @@ impl<'a> LayerLora<'a> {
         &self,
         modules: &[LoraModule],
         x: Operand<'_>,
-        lora_hidden: &mut [Vec<f32>; 7],
+        lora_hidden: &mut LoraHidden,
     ) -> Result<()> {
         let mut factors = Vec::with_capacity(modules.len());
-        for (module, out) in LoraModule::ALL.into_iter().zip(lora_hidden) {
+        for (module, out) in LoraModule::IN_LAYER.into_iter().zip(lora_hidden) {
             if !modules.contains(&module) {
                 continue;
             }
@@ -248,12 +253,15 @@ impl CpuModel {
             };
             layer.linears.iter().chain(gates.into_iter().flatten())
         });
-        // With an untied LM head, the embedding is used only for look-ups.
-        let look_up = self
-            .lm_head
+        // No gradient flows through these. With an untied LM head, the embedding is one of them.
+        let look_up = self.lm_head.as_ref().map(|_| &self.embedding);
+        let per_layer = self
+            .per_layer
             .as_ref()
-            .map(|_| self.embedding.forward.bytes());
-        let (mut all, mut packed_again) = (look_up.unwrap_or(0), 0);
+            .map(|embedding| &embedding.projection);
+        let forward_only = look_up.into_iter().chain(per_layer);
+        let mut all = forward_only.map(|linear| linear.forward.bytes()).sum();
+        let mut packed_again = 0;
         for linear in layers.chain([self.output()]) {
             all += linear.forward.bytes();
             match &linear.backward {
@@ -310,27 +318,15 @@ impl CpuModel {
         buffer.finish(self.format, wide, norm.weight.len())
     }
 
-    /// Applies RoPE in place to all heads of x, `[rows, heads * width]`. A `sign` of −1 applies the
-    /// inverse rotation, which is the backward pass.
-    pub(crate) fn apply_rope(&self, x: &mut [f32], angles: &CosSin, sign: f32) {
-        self.apply_rope_to_rows(x, angles, 0..angles.rows, sign);
-    }
-
-    /// Does the same as [`Self::apply_rope`] if x has only these `rows` of the pass.
-    fn apply_rope_to_rows(&self, x: &mut [f32], angles: &CosSin, rows: Range<usize>, sign: f32) {
-        let stride = x.len().checked_div(rows.len()).unwrap_or(0);
-        let half = angles.cos.len().checked_div(angles.rows).unwrap_or(0);
-        let part = rows.start * half..rows.end * half;
-        let (cos, sin) = (&angles.cos[part.clone()], &angles.sin[part]);
-        rows::apply_rope_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);
-    }
-
     /// Computes the logits `[rows, vocab]` from hidden states after the final norm, `[rows,
     /// hidden]`.
     pub(crate) fn logits(&self, hidden: &[f32], buffer: &mut OperandBuffer, logits: &mut Vec<f32>) {
         let lm_head = self.output();
         let x = self.operand(hidden, lm_head.forward.inner(), buffer);
         lm_head.project(x, logits);
+        if let Some(softcap) = self.softcap {
+            softcap.apply(logits);
+        }
     }
 
     /// Calls `f` with a workspace that no other thread uses at the same time.

@@ -5,7 +5,7 @@
 use std::{mem, ops::Range};
 
 use super::{
-    Activations, Attend, Attention, CpuActivations, CpuConvolution, CpuModel,
+    Activations, Attend, Attention, CpuActivations, CpuConvolution, CpuModel, KeysAndValues,
     buffers::{SavedLayer, Workspace},
     resize_buffer,
     sampled_rows::{ReusedRows, stored_buffers},
@@ -36,7 +36,7 @@ impl Attend for AllRows<'_> {
         resize_buffer(&mut all.attn_output, all.q.len());
         self.own.attend(layer, all)?;
 
-        let width = self.own.heads.query_row();
+        let width = layer.heads.query_row();
         for_each_row_block(
             vec![&mut missing.attn_output],
             found.missing.len(),
@@ -69,10 +69,11 @@ impl CpuModel {
         w: &mut Workspace,
     ) -> Result<()> {
         let of_missing = |all: &[u32]| Vec::from_iter(found.missing.iter().map(|row| all[*row]));
-        let rope = &self.rotary.angles(&of_missing(&rows.positions));
+        let (tokens, positions) = (of_missing(&rows.tokens), of_missing(&rows.positions));
         let mut missing = mem::take(&mut w.layer);
         let mut next = mem::take(&mut w.next);
-        self.embed(&of_missing(&rows.tokens), &mut missing.input);
+        let inputs = self.start_pass(&tokens, &positions, &mut missing.input, w);
+        let mut shared_kv = vec![KeysAndValues::default(); self.kv_sources];
 
         for layer in 0..self.layers.len() {
             let mut all = self.pool.take();
@@ -80,9 +81,13 @@ impl CpuModel {
             let mut attend = AllRows {
                 found,
                 all: &mut all,
-                own: self.own_rows(&saved.segments, true),
+                own: OwnRows {
+                    segments: &saved.segments,
+                    shared_kv: &mut shared_kv,
+                    stats: true,
+                },
             };
-            let forward = self.layer(layer, rope, Some(saved.lora(adapter, layer)));
+            let forward = self.layer(layer, &inputs, Some(saved.lora(adapter, layer)));
             forward.run(&mut missing, &mut next, &mut attend, w)?;
 
             let computed = stored_buffers(&mut missing);
@@ -93,6 +98,9 @@ impl CpuModel {
             mem::swap(&mut missing.input, &mut next);
         }
 
+        // No layer is recomputed, so the backward pass finds the per-layer embeddings in the activations.
+        saved.inputs.rope = self.rotary.angles(&rows.positions);
+        saved.shared_kv = shared_kv;
         found.read_last(&mut saved.last);
         found.insert_missing(&[&missing.input], vec![&mut saved.last]);
         w.layer = missing;

@@ -33,7 +33,12 @@ const TRAINING_HEADROOM: usize = 2;
 pub(super) fn stored_buffers(a: &mut Activations) -> Vec<&mut Vec<f32>> {
     let mut buffers = vec![&mut a.input, &mut a.post_attn_residual];
     buffers.extend([&mut a.q, &mut a.k, &mut a.v, &mut a.gate, &mut a.up]);
-    buffers.extend([&mut a.raw_q, &mut a.raw_k]);
+    buffers.extend([
+        &mut a.per_layer_gate,
+        &mut a.per_layer_input,
+        &mut a.post_mlp_residual,
+    ]);
+    buffers.extend([&mut a.raw_q, &mut a.raw_k, &mut a.raw_v]);
     buffers.extend(&mut a.results);
     buffers.extend(&mut a.lora_hidden);
     buffers
@@ -41,16 +46,24 @@ pub(super) fn stored_buffers(a: &mut Activations) -> Vec<&mut Vec<f32>> {
 
 /// Returns the floats per token of each stored buffer, which is 0 if the layer doesn't use it.
 fn stored_widths(layer: &CpuLayer, pairs: &LayerPairs) -> Vec<usize> {
-    use LoraModule::{Down, Gate, K, O, Q, Up, V};
-    let outputs = |module: LoraModule| layer.linears[module as usize].forward.columns();
+    use LoraModule::{Down, Gate, K, O, PerLayerGate, PerLayerProjection, Q, Up, V};
+    let outputs = |module| {
+        layer
+            .linears
+            .get(module)
+            .map_or(0, |linear| linear.forward.columns())
+    };
     let norms = &layer.norms;
 
     let mut widths = Vec::from([Down, O, Q, K, V, Gate, Up].map(outputs));
+    widths.extend([PerLayerGate, PerLayerGate, PerLayerProjection].map(outputs));
     for (norm, module) in [
         (&norms.q, Q),
         (&norms.k, K),
+        (&norms.v, V),
         (&norms.results[0], O),
         (&norms.results[1], Down),
+        (&norms.results[2], PerLayerProjection),
     ] {
         widths.push(if norm.is_some() { outputs(module) } else { 0 });
     }

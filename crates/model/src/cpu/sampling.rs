@@ -26,7 +26,7 @@ impl Attend for Sampling<'_> {
     fn attend(&mut self, layer: &Attention, a: &mut Activations) -> Result<()> {
         let rows = [&a.q[..], &a.k[..], &a.v[..]];
         let (cache, pass) = (&mut self.cache, self.pass);
-        let (index, window) = (layer.index, layer.window);
+        let (index, window) = (layer.cache_layer, layer.window);
         cache.attend_rows(
             pass.prompts,
             pass.slots,
@@ -118,15 +118,14 @@ impl CpuModel {
         attend: &mut dyn Attend,
         logits: &mut Vec<f32>,
     ) -> Result<()> {
-        let rope = self.rotary.angles(&pass.positions);
         let writer = self.record_writer(pass);
         self.with_workspace(|w| {
             let mut layer = mem::take(&mut w.layer);
             let mut next = mem::take(&mut w.next);
-            self.embed(&pass.tokens, &mut layer.input);
+            let inputs = self.start_pass(&pass.tokens, &pass.positions, &mut layer.input, w);
             for index in 0..self.layers.len() {
                 let lora = pass.adapter.map(|a| LayerLora::new(a, index, None));
-                let forward = self.layer(index, &rope, lora);
+                let forward = self.layer(index, &inputs, lora);
                 forward.run(&mut layer, &mut next, attend, w)?;
                 if let Some(writer) = &writer {
                     writer.write_layer(index, &mut layer);

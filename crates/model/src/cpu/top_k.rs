@@ -101,8 +101,10 @@ impl CpuModel {
                     };
                     let grads = &class_grads[*index * (k + 1)..][..k + 1];
                     let (token, grad) = (scored.targets[*index].token, target_grads[*index]);
-                    classes.gradient_in_place(logits, grads, scratch, |logits, scratch| {
-                        scored.dist.log_prob_gradient(logits, token, grad, scratch);
+                    self.backward_through_softcap(logits, |logits| {
+                        classes.gradient_in_place(logits, grads, scratch, |logits, scratch| {
+                            scored.dist.log_prob_gradient(logits, token, grad, scratch);
+                        });
                     });
                 });
 

@@ -6,20 +6,23 @@ use std::{mem, ops::Range, time::Duration};
 use half::bf16;
 
 use super::{
-    Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, RopeAngles, Workspace,
+    Activations, Attend, Attention, CpuConvolution, CpuModel, KeysAndValues, LayerLora, PassInputs,
+    Workspace,
     backward::LayerBackward,
     buffers::{SavedLayer, SavedLayers},
+    layer::LayerForward,
     resize_buffer,
     sampled_rows::ReusedRows,
     top_k::ScoredTopK,
 };
 use crate::{
     adapter::Adapter,
+    attention::KvSharing,
     dropout::Dropout,
     gradients::LayerGradients,
     kernels::distribution::{AllowedTokens, Distribution},
     kernels::{
-        attention::{self, AttentionRows, Heads, Segment},
+        attention::{self, Segment},
         delta_net::{self, DeltaRows, previous_rows},
         row_selection::RowSelection,
         thread_pool,
@@ -32,7 +35,9 @@ use tina_model_files::Result;
 /// The saved activations of a forward pass, and everything else that its backward pass needs.
 #[derive(Debug)]
 pub(crate) struct CpuActivations {
-    rope: Vec<RopeAngles>,
+    pub(super) inputs: PassInputs,
+    /// The keys and values that several layers attend to. Activation checkpointing keeps them too.
+    pub(super) shared_kv: Vec<KeysAndValues>,
     pub(super) segments: Vec<Segment>,
     keys: Vec<u64>,
     dropout: Option<Dropout>,
@@ -61,7 +66,8 @@ pub(crate) struct ScoredTargets {
     /// The softmax probabilities of all tokens other than the target, `[targets, vocab]`. The
     /// target's entry is set to 0, because bf16 can't distinguish 0.998 from 1.
     pub(super) saved_probs: Option<Vec<bf16>>,
-    /// For each target token, 1 − p, where p is the token's probability.
+    /// For each target token, 1 − p, where p is the token's probability. With softcapping, this and
+    /// `saved_probs` are multiplied by the slope at their logit.
     pub(super) complements: Vec<f32>,
     /// The backward pass through the LM head, if it was already run with predicted gradients.
     pub(crate) early: Option<EarlyBackward>,
@@ -116,9 +122,10 @@ impl ScoredTargets {
 
 /// Attends to earlier tokens within the packed batch, without a KV cache.
 pub(super) struct OwnRows<'a> {
-    segments: &'a [Segment],
-    pub(super) heads: Heads,
-    stats: bool,
+    pub(super) segments: &'a [Segment],
+    pub(super) shared_kv: &'a mut [KeysAndValues],
+    /// Whether the softmax statistics are saved for a backward pass.
+    pub(super) stats: bool,
 }
 
 impl Attend for OwnRows<'_> {
@@ -134,18 +141,15 @@ impl Attend for OwnRows<'_> {
 
     fn attend(&mut self, layer: &Attention, a: &mut Activations) -> Result<()> {
         let stats = self.stats.then(|| {
-            let rows = a.q.len() / self.heads.query_row();
-            resize_buffer(&mut a.stats, rows * self.heads.stats_row());
+            let rows = a.q.len() / layer.heads.query_row();
+            resize_buffer(&mut a.stats, rows * layer.heads.stats_row());
             &mut a.stats[..]
         });
-        let rows = AttentionRows {
-            heads: self.heads,
-            q: &a.q,
-            k: &a.k,
-            v: &a.v,
-            segments: self.segments,
-            window: layer.window,
-        };
+        if let KvSharing::Source(own) = layer.kv_sharing {
+            self.shared_kv[own].k.clone_from(&a.k);
+            self.shared_kv[own].v.clone_from(&a.v);
+        }
+        let rows = layer.rows([&a.q, &a.k, &a.v], self.shared_kv, self.segments);
         attention::forward(rows, &mut a.attn_output, stats);
         Ok(())
     }
@@ -162,7 +166,8 @@ impl CpuModel {
     ) -> Result<CpuActivations> {
         let _hot = thread_pool::keep_awake();
         let mut saved = CpuActivations {
-            rope: self.rotary.angles(&rows.positions),
+            inputs: PassInputs::default(),
+            shared_kv: Vec::new(),
             segments: rows.segments.clone(),
             keys: rows.keys.clone(),
             dropout: dropout.filter(|d| d.p > 0.0),
@@ -213,7 +218,8 @@ impl CpuModel {
     ) -> Result<()> {
         self.with_workspace(|w| {
             let mut x = mem::take(&mut w.next);
-            self.embed(&rows.tokens, &mut x);
+            saved.inputs = self.start_pass(&rows.tokens, &rows.positions, &mut x, w);
+            let mut shared_kv = vec![KeysAndValues::default(); self.kv_sources];
             for index in 0..self.layers.len() {
                 let full = index >= first_saved_layer;
                 let mut a = if full {
@@ -222,9 +228,13 @@ impl CpuModel {
                     mem::take(&mut w.layer)
                 };
                 mem::swap(&mut a.input, &mut x);
-                let mut own = self.own_rows(&saved.segments, full);
+                let mut own = OwnRows {
+                    segments: &saved.segments,
+                    shared_kv: &mut shared_kv,
+                    stats: full,
+                };
                 let lora = adapter.map(|a| saved.lora(a, index));
-                let layer = self.layer(index, &saved.rope, lora);
+                let layer = self.layer(index, &saved.inputs, lora);
                 let done = layer.run(&mut a, &mut x, &mut own, w);
                 if full {
                     saved.layers.layers.push(SavedLayer::Full(Box::new(a)));
@@ -238,16 +248,9 @@ impl CpuModel {
                 done?;
             }
             saved.last = x;
+            saved.shared_kv = shared_kv;
             Ok(())
         })
-    }
-
-    pub(super) fn own_rows<'a>(&self, segments: &'a [Segment], stats: bool) -> OwnRows<'a> {
-        OwnRows {
-            segments,
-            heads: self.heads,
-            stats,
-        }
     }
 
     /// Backpropagates `d_hidden`, the loss gradient with respect to `saved.hidden`, and accumulates
@@ -265,11 +268,19 @@ impl CpuModel {
         self.norm.run_backward(&saved.last, d_hidden, &mut d);
         // Dropping these layers returns their memory to the pool, even after an error.
         let mut saved_layers = mem::take(&mut saved.layers);
+        let mut shared_kv = mem::take(&mut saved.shared_kv);
         self.with_workspace(|w| {
+            w.back.shared_kv = shared_kv.iter().map(KeysAndValues::zeros_like).collect();
             for (index, layer) in saved_layers.layers.iter_mut().enumerate().rev() {
                 // Layers whose activations must be recomputed share these buffers.
                 let mut shared = mem::take(&mut w.layer);
-                let restored = self.restore(index, layer, &mut shared, adapter, &saved, w);
+                let mut own = OwnRows {
+                    segments: &saved.segments,
+                    shared_kv: &mut shared_kv,
+                    stats: true,
+                };
+                let forward = self.layer(index, &saved.inputs, Some(saved.lora(adapter, index)));
+                let restored = forward.restore(layer, &mut shared, &mut own, w);
                 let done = restored.and_then(|activations| {
                     let mut layer = LayerBackward {
                         model: self,
@@ -277,8 +288,9 @@ impl CpuModel {
                         activations,
                         lora: saved.lora(adapter, index),
                         sums: &mut gradients[index],
-                        rope: &saved.rope,
+                        rope: &saved.inputs.rope,
                         segments: &saved.segments,
+                        shared_kv: &shared_kv,
                         gradient_filter,
                     };
                     layer.run(&mut d, w)
@@ -289,26 +301,24 @@ impl CpuModel {
             Ok(())
         })
     }
+}
 
-    /// Returns all activations of a layer. Those that weren't saved are recomputed into `shared`.
+impl LayerForward<'_> {
+    /// Returns all activations of the layer. Those that weren't saved are recomputed into `shared`.
     fn restore<'a>(
         &self,
-        index: usize,
         saved_layer: &'a mut SavedLayer,
         shared: &'a mut Activations,
-        adapter: &Adapter,
-        saved: &CpuActivations,
+        own: &mut OwnRows<'_>,
         w: &mut Workspace,
     ) -> Result<&'a Activations> {
-        let mut own = self.own_rows(&saved.segments, true);
         match saved_layer {
             SavedLayer::Full(activations) => return Ok(activations),
             SavedLayer::Checkpoint(input) => {
                 // The checkpoint isn't needed again, so it is moved rather than copied.
                 shared.input = mem::take(input);
                 let mut out = mem::take(&mut w.next);
-                let layer = self.layer(index, &saved.rope, Some(saved.lora(adapter, index)));
-                let done = layer.run(shared, &mut out, &mut own, w);
+                let done = self.run(shared, &mut out, own, w);
                 w.next = out;
                 done?;
             }

@@ -158,6 +158,7 @@ impl CpuModel {
         let vocab = self.output().forward.columns();
         let fits = Self::probability_bytes(self.format, targets.len(), vocab).is_some();
         let mut found = Vec::with_capacity(targets.len());
+        let mut complements = Vec::with_capacity(targets.len());
         let mut saved_probs = None;
         let mut early = None;
         let mut early_time = Duration::ZERO;
@@ -179,8 +180,15 @@ impl CpuModel {
 
             for chunk in self.chunks(targets, allowed) {
                 self.stored_or_new_logits(saved, chunk, w);
-                let probabilities = saved_probs.as_mut().map(|all| &mut all[chunk.range(vocab)]);
-                found.extend(score_chunk(chunk, dist, &mut w.logits, probabilities));
+                let mut others = saved_probs.as_mut().map(|all| &mut all[chunk.range(vocab)]);
+                found.extend(score_chunk(
+                    chunk,
+                    dist,
+                    &mut w.logits,
+                    others.as_deref_mut(),
+                ));
+                complements.extend(found[chunk.range(1)].iter().map(complement));
+                self.scale_by_slopes(chunk, &w.logits, &mut complements[chunk.range(1)], others);
 
                 if let (Some(so_far), Some(predict), Some(w_out)) = (&mut early, predict, w_out) {
                     let started = Instant::now();
@@ -201,17 +209,49 @@ impl CpuModel {
             w.scratch.weight = transposed;
         });
 
-        let complement = |token: &TokenLogProb| -f64::from(token.logprob).exp_m1() as f32;
         if saved.requires_grad {
             saved.scored = Some(ScoredTargets {
                 saved_probs,
-                complements: found.iter().map(complement).collect(),
+                complements,
                 early,
                 early_time,
                 ..ScoredTargets::new(targets, allowed, *dist)
             });
         }
         Ok(found)
+    }
+
+    /// Multiplies the terms of a chunk's logit gradients by the slopes of softcapping, if the model has it.
+    fn scale_by_slopes(
+        &self,
+        chunk: Chunk<'_>,
+        logits: &[f32],
+        complements: &mut [f32],
+        others: Option<&mut [bf16]>,
+    ) {
+        let Some(softcap) = self.softcap else {
+            return;
+        };
+        let rows = logits.chunks_exact(logits.len() / chunk.targets.len());
+        for ((complement, target), row) in complements.iter_mut().zip(chunk.targets).zip(rows) {
+            *complement *= softcap.slope(row[target.token as usize]);
+        }
+        if let Some(others) = others {
+            softcap.scale_by_slopes(logits, others);
+        }
+    }
+
+    /// Replaces a row of logits with the gradient of the LM head's output. `differentiate` replaces them
+    /// with their own gradient.
+    pub(super) fn backward_through_softcap(
+        &self,
+        row: &mut [f32],
+        differentiate: impl FnOnce(&mut [f32]),
+    ) {
+        match self.softcap {
+            Some(softcap) => softcap.backward(row, differentiate),
+            None => differentiate(row),
+        }
     }
 
     /// Computes the gradient of Σ logprob_grads\[i\] · log_prob(targets\[i\]) with respect to the
@@ -268,7 +308,9 @@ impl CpuModel {
         let rows = w.logits.chunks_exact_mut(vocab).zip(chunk.targets);
         let mut rows: Vec<_> = rows.zip(grads).collect();
         each_row(&mut rows, |((logits, target), grad), scratch| {
-            dist.log_prob_gradient(logits, target.token, **grad, scratch);
+            self.backward_through_softcap(logits, |logits| {
+                dist.log_prob_gradient(logits, target.token, **grad, scratch);
+            });
         });
         self.lm_head_backward(w_out, w);
     }
@@ -379,6 +421,10 @@ pub(super) fn score_chunk(
         }
     });
     rows.iter().map(|row| row.found).collect()
+}
+
+fn complement(token: &TokenLogProb) -> f32 {
+    -f64::from(token.logprob).exp_m1() as f32
 }
 
 fn same_bits(a: &[f32], b: &[f32]) -> bool {

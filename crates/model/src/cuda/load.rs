@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use half::bf16;
 
-use super::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight};
+use super::{
+    Buffer, CudaLayer, CudaLinear, CudaModel, CudaPerLayer, Gpu, HostLinear, HostWeight, Weights,
+};
 use crate::load::{LinearSpec, Loader};
 use tina_model_files::{Result, tensors::in_bf16};
 
@@ -36,17 +38,17 @@ impl Loader<'_> {
             let layer = CudaLayer::new(gpu, config, index, &norms, &linears, recurrent.as_ref());
             layers.push(layer?);
         }
-        let lm_head = self.lm_head().map(linear).transpose()?;
-        let norm = self.final_norm()?.weight;
-        let embedding = linear(self.embedding())?;
-        CudaModel::new(
-            gpu,
-            config,
-            dtype,
-            &embedding,
-            lm_head.as_ref(),
+        let upload = |spec| CudaLinear::new(gpu, &[&linear(spec)?]);
+        let per_layer = self.per_layer_embedding(linear)?;
+        let weights = Weights {
+            embedding: upload(self.embedding())?,
+            lm_head: self.lm_head().map(upload).transpose()?,
+            per_layer: per_layer
+                .map(|host| CudaPerLayer::new(gpu, host))
+                .transpose()?,
             layers,
-            &norm,
-        )
+            norm: Buffer::from_slice(gpu, &self.final_norm()?.weight)?,
+        };
+        CudaModel::new(gpu, config, dtype, weights)
     }
 }

@@ -29,7 +29,7 @@ impl PassMemory {
 /// The GPU memory in bytes for the frozen weights, including the dequantization buffer if they are
 /// quantized.
 pub(crate) fn gpu_weight_bytes(config: &ModelConfig, dtype: Dtype) -> usize {
-    let all = config.parameter_count() as usize;
+    let all = config.loaded_parameter_count() as usize;
     let Dtype::Blocks(format) = dtype else {
         return BF16 * all;
     };

@@ -44,7 +44,8 @@ pub(crate) use optimizer::optimizer_bytes;
 pub use optimizer::{GpuGradient, GpuMoments};
 pub(crate) use pages::CudaPages;
 use passes::{
-    graphs::CudaGraphCache, mixers::recurrent::CudaRecurrent, training::Spare, workspace::Workspace,
+    graphs::CudaGraphCache, mixers::recurrent::CudaRecurrent, per_layer::CudaPerLayer,
+    training::Spare, workspace::Workspace,
 };
 pub(crate) use passes::{
     sampling::PassRows,
@@ -82,6 +83,7 @@ pub(crate) struct Weights {
     /// The token embedding table, `[vocab, hidden]`.
     embedding: CudaLinear,
     lm_head: Option<CudaLinear>,
+    per_layer: Option<CudaPerLayer>,
     layers: Vec<CudaLayer>,
     norm: Buffer<f32>,
 }
@@ -112,17 +114,9 @@ pub(crate) struct GpuState {
 }
 
 impl CudaModel {
-    pub(crate) fn new(
-        gpu: &Arc<Gpu>,
-        config: &ModelConfig,
-        dtype: Dtype,
-        embedding: &HostLinear,
-        lm_head: Option<&HostLinear>,
-        layers: Vec<CudaLayer>,
-        norm: &[f32],
-    ) -> Result<Self> {
+    fn new(gpu: &Arc<Gpu>, config: &ModelConfig, dtype: Dtype, weights: Weights) -> Result<Self> {
         let mut matmuls = Matmuls::new(gpu)?;
-        matmuls.reserve(gpu, &layers, 0)?;
+        matmuls.reserve(gpu, &weights.layers, 0)?;
         Ok(Self {
             gpu: Arc::clone(gpu),
             config: config.clone(),
@@ -131,14 +125,7 @@ impl CudaModel {
             is_sliced: gpu.uses_sliced_matmul(),
             is_packed: gpu.uses_packed_attention(),
             state: Mutex::new(GpuState {
-                weights: Weights {
-                    embedding: CudaLinear::new(gpu, &[embedding])?,
-                    lm_head: lm_head
-                        .map(|lm_head| CudaLinear::new(gpu, &[lm_head]))
-                        .transpose()?,
-                    layers,
-                    norm: Buffer::from_slice(gpu, norm)?,
-                },
+                weights,
                 adapter: Weak::new(),
                 adapter_layout: AdapterLayout::default(),
                 graphs: CudaGraphCache::default(),
@@ -156,18 +143,31 @@ impl CudaModel {
         config.check_native()?;
         CudaRecurrent::check(config)?;
         let group = config.heads / config.kv_heads.max(1);
-        let fits = [64, 128, 256].contains(&config.head_dim)
-            && config.hidden_size.is_multiple_of(64)
-            && config.intermediate_size.is_multiple_of(64)
-            && group <= 16;
+        let has_kernels = |layer| [64, 128, 256, 512].contains(&config.heads_of(layer).width);
+        let odd_layer = (0..config.layers).find(|layer| !has_kernels(*layer));
+        let sizes = [
+            config.hidden_size,
+            config.intermediate_size,
+            config.max_intermediate_size(),
+        ];
+        if !config.per_layer_input_size.is_multiple_of(64) {
+            return Err(ModelError::Unsupported(format!(
+                "this model has per-layer embeddings of {} values. The GPU kernels need a multiple of 64",
+                config.per_layer_input_size
+            )));
+        }
+        let fits =
+            odd_layer.is_none() && sizes.iter().all(|size| size.is_multiple_of(64)) && group <= 16;
         if fits {
             return Ok(());
         }
         Err(ModelError::Unsupported(format!(
             "this model has attention heads of {} values, {group} query heads per KV head, hidden size {} and \
-             intermediate size {}. The GPU kernels need a head dimension of 64, 128 or 256, at most 16 \
+             intermediate size {}. The GPU kernels need a head dimension of 64, 128, 256 or 512, at most 16 \
              query heads per KV head, and sizes that are multiples of 64",
-            config.head_dim, config.hidden_size, config.intermediate_size
+            config.heads_of(odd_layer.unwrap_or(0)).width,
+            config.hidden_size,
+            config.intermediate_size
         )))
     }
 }

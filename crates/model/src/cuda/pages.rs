@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
-    kernels::attention::{Heads, NO_WINDOW, PAGE, Span},
+    kernels::attention::{NO_WINDOW, PAGE, Span},
     kernels::delta_net::Speculation,
     kv::{KvCache, PassStates, PendingPrefill, SlotPlan},
 };
@@ -24,14 +24,12 @@ const GROWTH: usize = 64;
 /// A cache whose maximum size fits into one growth step may use that reserve.
 const LEFT_FREE: usize = 32;
 
-/// The GPU memory of the KV cache, `[pages, layers, kv_heads, 2 * 16 * head_dim]`; `kv_cache.cuh`
-/// describes the layout within a head. Kernels count each layer of a page as a separate page, so
-/// page p has the ID `p * layers` in their page tables.
+/// The GPU memory of the KV cache, `[pages, layers, kv_heads, 2 * 16 * head_dim]`, in which each layer
+/// may have another head dimension. `kv_cache.cuh` describes the layout within a head.
 #[derive(Debug)]
 pub(crate) struct CudaPages {
     gpu: Arc<Gpu>,
-    heads: Heads,
-    pub(super) layers: usize,
+    page_bytes: usize,
     /// The number of pages needed when the maximum number of sequences all reach their maximum
     /// length.
     limit: usize,
@@ -46,8 +44,7 @@ impl CudaPages {
     pub(crate) fn new(gpu: &Arc<Gpu>, config: &ModelConfig, limit: usize) -> Self {
         Self {
             gpu: Arc::clone(gpu),
-            heads: config.shape_of_heads(),
-            layers: config.attention_layers(),
+            page_bytes: PAGE * config.kv_elements_per_token() * size_of::<bf16>(),
             state_floats: config.state_floats(),
             limit,
             memory: None,
@@ -56,19 +53,13 @@ impl CudaPages {
         }
     }
 
-    /// The size in bytes of a page in one layer.
-    fn layer_bytes(&self) -> usize {
-        2 * PAGE * self.heads.key_row() * size_of::<bf16>()
-    }
-
     pub(crate) fn page_bytes(&self) -> usize {
-        self.layers * self.layer_bytes()
+        self.page_bytes
     }
 
-    /// The address of a layer's first page.
-    pub(super) fn layer(&self, layer: usize) -> u64 {
-        let memory = self.memory.as_ref();
-        memory.map_or(0, |all| all.start() + (layer * self.layer_bytes()) as u64)
+    /// The address of the first page.
+    pub(super) fn start(&self) -> u64 {
+        self.memory.as_ref().map_or(0, GrowingMemory::start)
     }
 }
 

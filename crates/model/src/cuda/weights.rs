@@ -23,25 +23,35 @@ use crate::{
         blocks::Blocks,
         thread_pool,
     },
-    load::{LayerNorms, RmsNorm},
+    load::{LayerLinears, LayerNorms, RmsNorm},
 };
 use tina_model_files::{
     LoraPart, Result,
     config::ModelConfig,
     lora::{
         LoraConfig,
-        LoraModule::{self, Down, Gate, K, O, Q, Up, V},
+        LoraModule::{self, Down, Gate, K, O, PerLayerGate, PerLayerProjection, Q, Up, V},
     },
     tensors::with_slices,
 };
 
-/// The modules that are fused into each of a layer's four matmuls. The constants below index this
+/// The modules that are fused into each matmul that a layer may have. The constants below index this
 /// array.
-pub(super) const FUSED_MODULES: [&[LoraModule]; 4] = [&[Q, K, V], &[O], &[Gate, Up], &[Down]];
+pub(super) const FUSED_MODULES: [&[LoraModule]; MATMULS] = [
+    &[Q, K, V],
+    &[O],
+    &[Gate, Up],
+    &[Down],
+    &[PerLayerGate],
+    &[PerLayerProjection],
+];
+pub(super) const MATMULS: usize = 6;
 pub(crate) const QKV: usize = 0;
 pub(super) const OUT: usize = 1;
 pub(super) const GATE_UP: usize = 2;
 pub(super) const DOWN: usize = 3;
+pub(super) const PER_LAYER_GATE: usize = 4;
+pub(super) const PER_LAYER_PROJECTION: usize = 5;
 /// The number of LoRA columns (x Aᵀ) is padded to a multiple of `LORA_ALIGNMENT`. In bf16 that is
 /// one 32-byte memory sector.
 const LORA_ALIGNMENT: usize = 16;
@@ -50,6 +60,14 @@ pub(super) const ROW_ALIGNMENT: usize = 64;
 /// Each module's LoRA columns (x Aᵀ) start at a multiple of `PAIR_ALIGNMENT` columns, which is 16
 /// bytes in bf16.
 const PAIR_ALIGNMENT: usize = 8;
+
+/// The part of [`FUSED_MODULES`] that this model's layers have.
+pub(super) fn fused_modules(model: &ModelConfig) -> &'static [&'static [LoraModule]] {
+    if model.per_layer_input_size > 0 {
+        return &FUSED_MODULES;
+    }
+    &FUSED_MODULES[..PER_LAYER_GATE]
+}
 
 /// The frozen weights of one layer.
 #[derive(Debug)]
@@ -63,10 +81,12 @@ pub(crate) struct CudaLayer {
     pub(crate) k_norm: Option<Buffer<f32>>,
     /// The biases of q, k and v.
     pub(crate) bias: Option<Buffer<bf16>>,
-    /// The fused linear layers, in the order of [`FUSED_MODULES`].
-    pub(crate) linears: [CudaLinear; 4],
-    /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
-    pub(super) output_norms: [Option<Buffer<f32>>; 2],
+    /// The fused linear layers, in the order of [`fused_modules`].
+    pub(crate) linears: Vec<CudaLinear>,
+    /// The norms on the outputs of attention, the MLP and the per-layer embedding, if the model has them.
+    pub(super) output_norms: [Option<Buffer<f32>>; 3],
+    /// The factor by which the layer's output is multiplied.
+    pub(super) scalar: Option<f32>,
     pub(super) mixer: CudaMixer,
 }
 
@@ -91,7 +111,7 @@ impl CudaLayer {
         config: &ModelConfig,
         index: usize,
         norms: &LayerNorms,
-        linears: &[HostLinear; 7],
+        linears: &LayerLinears<HostLinear>,
         recurrent: Option<&HostRecurrent>,
     ) -> Result<Self> {
         let bias: Vec<bf16> = (linears.iter())
@@ -100,15 +120,18 @@ impl CudaLayer {
         let has_bias = !bias.is_empty();
         let norm = |norm: &RmsNorm| Buffer::from_slice(gpu, &norm.weight);
         let optional = |own: &Option<RmsNorm>| own.as_ref().map(norm).transpose();
-        let [qkv, o, gate_up, down] = FUSED_MODULES.map(|modules| {
-            let mut parts: Vec<&HostLinear> =
-                modules.iter().map(|m| &linears[*m as usize]).collect();
+        let fused = fused_modules(config).iter().map(|modules| {
+            let mut parts: Vec<&HostLinear> = modules
+                .iter()
+                .filter_map(|module| linears.get(*module))
+                .collect();
             if modules.contains(&Q) {
                 let net = recurrent.and_then(|layer| layer.net.as_ref());
                 parts.extend(net.map(|net| &net.gates));
             }
             CudaLinear::new(gpu, &parts)
         });
+        let [attention, mlp, per_layer] = norms.results.each_ref().map(optional);
         Ok(Self {
             index,
             input_norm: norm(&norms.input)?,
@@ -118,13 +141,18 @@ impl CudaLayer {
             bias: has_bias
                 .then(|| Buffer::from_slice(gpu, &bias))
                 .transpose()?,
-            linears: [qkv?, o?, gate_up?, down?],
-            output_norms: [optional(&norms.results[0])?, optional(&norms.results[1])?],
+            linears: fused.collect::<Result<_>>()?,
+            output_norms: [attention?, mlp?, per_layer?],
+            scalar: norms.scalar,
             mixer: match recurrent {
                 Some(layer) => CudaMixer::Recurrent(CudaRecurrent::new(gpu, layer)?),
                 None => CudaMixer::Attention(Attention::new(config, index)),
             },
         })
+    }
+
+    pub(super) fn has_per_layer_input(&self) -> bool {
+        self.linears.len() > PER_LAYER_GATE
     }
 }
 
@@ -236,7 +264,7 @@ pub(crate) struct CudaAdapter {
 
 /// Adapters with the same layout need the same kernel launches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct AdapterLayout(Vec<[FusedLoraLayout; 4]>);
+pub(super) struct AdapterLayout(Vec<[FusedLoraLayout; MATMULS]>);
 
 /// The offsets of one fused matmul's LoRA weights in the adapter's buffer: the stacked A
 /// `[lora_cols, in_features]`, and B times the LoRA scale `[out_features, lora_cols]`. The modules' A matrices
@@ -310,17 +338,21 @@ impl CudaModel {
     }
 }
 
-/// The padded number of LoRA columns (x Aᵀ) in each of a layer's four matmuls.
-pub(super) fn lora_columns(lora: Option<&LoraConfig>) -> [usize; 4] {
+/// The padded number of LoRA columns (x Aᵀ) in each of a layer's matmuls.
+pub(super) fn lora_columns(
+    lora: Option<&LoraConfig>,
+    model: &ModelConfig,
+    layer: usize,
+) -> [usize; MATMULS] {
+    let Some(lora) = lora else {
+        return [0; MATMULS];
+    };
     FUSED_MODULES.map(|modules| {
-        let has = |lora: &&LoraConfig| {
-            let named = |module: &&LoraModule| lora.target_modules.contains(module);
-            modules.iter().filter(named).count() * lora.rank.next_multiple_of(PAIR_ALIGNMENT)
-        };
-        lora.iter()
-            .map(has)
-            .sum::<usize>()
-            .next_multiple_of(LORA_ALIGNMENT)
+        let is_adapted =
+            |module: &&LoraModule| lora.adapts(**module) && model.has_module(layer, **module);
+        let columns =
+            modules.iter().filter(is_adapted).count() * lora.rank.next_multiple_of(PAIR_ALIGNMENT);
+        columns.next_multiple_of(LORA_ALIGNMENT)
     })
 }
 
@@ -417,10 +449,10 @@ fn pack_layer(
     adapter: &Adapter,
     model: &ModelConfig,
     index: usize,
-) -> Result<([FusedLoraLayout; 4], Vec<bf16>)> {
-    let mut layer: [FusedLoraLayout; 4] = Default::default();
+) -> Result<([FusedLoraLayout; MATMULS], Vec<bf16>)> {
+    let mut layer: [FusedLoraLayout; MATMULS] = Default::default();
     let mut values = Vec::new();
-    let all_lora_cols = lora_columns(Some(&adapter.config));
+    let all_lora_cols = lora_columns(Some(&adapter.config), model, index);
     for ((layout, modules), lora_cols) in layer.iter_mut().zip(FUSED_MODULES).zip(all_lora_cols) {
         layout.lora_cols = lora_cols;
         layout.stack(

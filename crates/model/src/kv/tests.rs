@@ -11,9 +11,8 @@ const LAYERS: usize = 2;
 
 fn cache(slots: usize, max_tokens: usize) -> KvCache {
     let pages = CpuPages::new(
-        HEADS,
+        &[HEADS; LAYERS],
         KvDtype::F32,
-        LAYERS,
         0,
         slots * max_tokens.div_ceil(PAGE),
     );

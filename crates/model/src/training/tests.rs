@@ -35,6 +35,18 @@ fn config(model_type: &str) -> ModelConfig {
         json["sliding_window"] = 3.into();
         json["query_pre_attn_scalar"] = 7.into();
     }
+    if model_type == "gemma4_text" {
+        json["hidden_act"] = "gelu_pytorch_tanh".into();
+        json["num_hidden_layers"] = 4.into();
+        json["layer_types"] = ["sliding_attention", "full_attention"].repeat(2).into();
+        json["sliding_window"] = 3.into();
+        json["global_head_dim"] = 8.into();
+        json["num_kv_shared_layers"] = 2.into();
+        json["use_double_wide_mlp"] = true.into();
+        json["hidden_size_per_layer_input"] = 6.into();
+        json["vocab_size_per_layer_input"] = 40.into();
+        json["final_logit_softcapping"] = 2.into();
+    }
     if model_type == "qwen3_5_text" {
         json["layer_types"] = ["linear_attention", "full_attention"].to_vec().into();
         json["linear_num_key_heads"] = 2.into();
@@ -183,6 +195,7 @@ fn gradient_filtering_is_exact_for_zero_rows_and_close_for_small_ones() {
         ("qwen3_5_text", Dtype::F32, None),
         ("lfm2", Dtype::F32, None),
         ("gemma3_text", Dtype::W8A8, None),
+        ("gemma4_text", Dtype::Bf16, None),
     ] {
         let config = config(model_type);
         let decoder = load(&config, &MapWeights::random(&config, 9).unwrap(), dtype);
@@ -216,6 +229,7 @@ fn activation_checkpointing_gives_the_same_gradient_bits() {
         ("qwen3", Dtype::Bf16),
         ("qwen3", Dtype::W8A8),
         ("qwen3_5_text", Dtype::F32),
+        ("gemma4_text", Dtype::Bf16),
     ];
     for (model_type, dtype) in cases {
         let config = ModelConfig {
@@ -291,7 +305,11 @@ fn sample_all_rows(decoder: &Decoder, adapter: &Adapter) {
 
 #[test]
 fn reuse_changes_no_bit_with_any_budget_or_with_the_memory_of_an_earlier_adapter() {
-    let config = config("gemma3_text");
+    check_reuse(config("gemma3_text"));
+    check_reuse(config("gemma4_text"));
+}
+
+fn check_reuse(config: ModelConfig) {
     let weights = MapWeights::random(&config, 9).unwrap();
     let decoder = load(&config, &weights, Dtype::Bf16);
     let model = (&*decoder.backend as &dyn Any)
@@ -356,6 +374,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
         "granite",
         "granitemoehybrid",
         "gemma3_text",
+        "gemma4_text",
     ] {
         let config = config(model_type);
         let weights = MapWeights::random(&config, 9).unwrap();
@@ -461,7 +480,7 @@ fn groups(groups: u32, len: u32) -> (PackedRows, Vec<Target>) {
 
 #[test]
 fn saved_activations_match_the_estimate_and_the_pool_stays_within_the_largest_pass() {
-    for model_type in ["llama", "qwen3", "qwen3_5_text"] {
+    for model_type in ["llama", "qwen3", "qwen3_5_text", "gemma4_text"] {
         let config = ModelConfig {
             layers: 5,
             ..config(model_type)
@@ -498,8 +517,8 @@ fn saved_activations_match_the_estimate_and_the_pool_stays_within_the_largest_pa
             };
             let held = cpu_saved.layers.bytes();
             let formula = own + 5 * memory.input;
-            // For a hybrid model, the memory estimate is only an upper bound.
-            let exact = config.recurrent.is_none();
+            // If a model's layers differ, the memory estimate is only an upper bound.
+            let exact = config.recurrent.is_none() && config.shared_kv.is_none();
             // The pass may hold more than the estimate, because it reuses buffers of a larger pass.
             assert!(
                 held >= formula || !exact,

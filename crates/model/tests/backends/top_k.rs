@@ -238,13 +238,17 @@ fn compare(
     assert!(!case.decoder.numerics().ends_with("f32") || dtype == Dtype::F32);
 }
 
-fn compare_on_gpu(vocab_size: usize, dtype: Dtype, settings: &[Setting]) {
-    let config = ModelConfig {
+fn small_llama(vocab_size: usize) -> ModelConfig {
+    ModelConfig {
         vocab_size,
         hidden_size: 64,
         intermediate_size: 64,
         ..crate::gpu::config("llama", 64, 3)
-    };
+    }
+}
+
+fn compare_on_gpu(vocab_size: usize, dtype: Dtype, settings: &[Setting]) {
+    let config = small_llama(vocab_size);
     let weights = MapWeights::random(&config, 1).unwrap();
     compare(DeviceName::Cuda(0), &config, &weights, dtype, settings);
 }
@@ -265,6 +269,25 @@ pub(super) fn compare_on_torch(config: &ModelConfig, weights: &dyn Weights) {
         decoder.pass_memory(&shape, None).vocabulary
     };
     assert!(planned(100) >= planned(0) + 1000 * 100 * 16);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn the_cuda_backend_distils_through_softcapping_on_any_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        let config = ModelConfig {
+            logit_softcap: Some(1.5),
+            ..small_llama(203)
+        };
+        let weights = MapWeights::random(&config, 1).unwrap();
+        compare(
+            DeviceName::Cuda(0),
+            &config,
+            &weights,
+            Dtype::Bf16,
+            &all_kinds(203),
+        );
+    })
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod grammar;
 mod memory;
 mod pauses;
 mod recurrent;
+mod shared_kv;
 mod swap;
 mod turns;
 

@@ -48,6 +48,16 @@ pub(super) fn kernel_cost(args: &Arguments<'_>, memory: &mut Memory) -> Result<O
         "rms_norm" | "silu_and_mul" | "gelu_and_mul" => matmul_input(args, 4.0),
         "rms_norm_residual" => bytes(12.0 * int(5) * int(6)),
 
+        // Per-layer embeddings, layer scalars and softcapping.
+        "per_layer_inputs" => bytes(8.0 * int(5) * int(6)),
+        "round_residual" => matmul_input(args, 4.0),
+        "round_residual_backward" => bytes(12.0 * grid_x * int(4)),
+        "per_layer_gate" => matmul_input(args, 6.0),
+        "per_layer_gate_backward" => bytes(10.0 * grid_x * int(6)),
+        "scale_residual" => bytes((8.0 + 2.0 * is_set(1)) * int(3)),
+        "softcap" => bytes((8.0 + 2.0 * is_set(2)) * grid_y * int(3)),
+        "softcap_backward" => bytes(6.0 * grid_y * int(2)),
+
         "sliced_matmul" => sliced_matmul(args),
         "linear_output"
         | "linear_output_residual"

@@ -52,8 +52,19 @@ const GEMMA3: AttentionShape = AttentionShape {
     bias: false,
     window: 230,
 };
+const GEMMA4: AttentionShape = AttentionShape {
+    heads: 2,
+    width: 512,
+    window: usize::MAX,
+    ..GEMMA3
+};
 
 impl AttentionShape {
+    /// The number of thread blocks that share the output of a head.
+    fn parts(&self) -> usize {
+        self.width.div_ceil(256)
+    }
+
     fn all(&self) -> usize {
         self.heads + 2 * self.kv_heads
     }
@@ -192,6 +203,11 @@ impl<'a> Engine<'a> {
         }
     }
 
+    /// Whether new keys must be stored before `decode_attention` runs.
+    fn stores_first(&self) -> bool {
+        self.has_drafts || self.model.parts() > 1
+    }
+
     /// Builds the kernel parameters for the QKV projection's output, with its bias, norms and RoPE
     /// table.
     fn heads(&mut self, step: Step<'_>) -> Parameters {
@@ -230,7 +246,7 @@ impl<'a> Engine<'a> {
             .and(rope_table)
             .and(0u64);
         let heads = heads.and(1e-6f32).and(step.len() as i32);
-        heads.and(width as i32 / 2).and(0i32)
+        heads.and(width as i32 / 2).and(0i32).and(0i32).and(0i32)
     }
 
     /// Applies RoPE, writes the keys and values to the KV cache, and returns the address of the
@@ -266,12 +282,14 @@ impl<'a> Engine<'a> {
             .and(table as i32)
             .and(model.heads as i32)
             .and(model.kv_heads as i32)
-            .and(model.window());
+            .and(model.window())
+            .and((model.kv_heads * 2 * PAGE * width) as i32)
+            .and(0i32);
         let heads = self.heads(step);
 
         let out = LinearInput::new(&mut self.gpu, rows, model.heads * width, 64);
         let one_each = step.windows(2).all(|rows| rows[0].0 != rows[1].0);
-        if self.has_drafts {
+        if self.stores_first() {
             self.rotate(step, heads.clone(), &cache);
         }
         if one_each || self.has_drafts {
@@ -306,6 +324,7 @@ impl<'a> Engine<'a> {
             width,
             ..
         } = *self.model;
+        let stores_keys = i32::from(!self.stores_first());
         let (gpu, rows, splits) = (
             &mut self.gpu,
             out.rows(),
@@ -316,9 +335,8 @@ impl<'a> Engine<'a> {
             .and(gpu.room::<f32>(rows * heads * splits * 2))
             .and(splits as i32)
             .and(self.model.window());
-        let stores_keys = i32::from(!self.has_drafts);
         let parameters = rows_of_heads.with(cache).with(&parts).and(stores_keys);
-        let grid = [rows, kv_heads, splits];
+        let grid = [rows, kv_heads, splits * self.model.parts()];
         let shared = 2 * (4 * 3 * 16 * 64 + 16 * width) + 512;
         gpu.launch_with_shared(
             &format!("decode_attention_{width}"),
@@ -339,7 +357,7 @@ impl<'a> Engine<'a> {
             .and(out.x())
             .and(0u64)
             .and(out.pitch() as i32);
-        let grid = [model.kv_heads, tiles.len() / 2, 1];
+        let grid = [model.kv_heads, tiles.len() / 2, model.parts()];
         let name = format!("flash_attention_{}", model.width);
         self.gpu.launch(&name, grid, 256, pass.with(cache));
     }
@@ -430,6 +448,7 @@ fn paged_attention_matches_the_reference_on_any_gpu() -> Result<(), String> {
         check(&QWEN2, 270);
         check(&QWEN3, 20);
         check(&GEMMA3, 530);
+        check(&GEMMA4, 270);
     })
 }
 

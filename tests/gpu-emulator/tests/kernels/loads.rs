@@ -76,7 +76,9 @@ fn counted(tokens: usize) -> u64 {
         .and(pages as i32)
         .and(HEADS as i32)
         .and(KV_HEADS as i32)
-        .and(i32::MAX);
+        .and(i32::MAX)
+        .and((KV_HEADS * 2 * 16 * WIDTH) as i32)
+        .and(0i32);
     let grid = [KV_HEADS, of_prefill.len() / 2, 1];
     gpu.launch("flash_attention_128", grid, 256, parameters);
 

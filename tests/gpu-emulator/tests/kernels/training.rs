@@ -210,6 +210,7 @@ fn rotate(width: usize, norms: bool) {
         .and(q)
         .and(k)
         .and(v)
+        .and(0u64)
         .and(gpu.put(&qkv))
         .and(0u64)
         .and(norm_at)
@@ -220,6 +221,8 @@ fn rotate(width: usize, norms: bool) {
         .and(1e-5f32)
         .and(rows as i32)
         .and(width as i32 / 2)
+        .and(0i32)
+        .and(0i32)
         .and(0i32)
         .and(gpu.put(&positions.map(|p| [p, 0]).concat()))
         .and(d)
@@ -277,6 +280,7 @@ fn rope_backward_matches_finite_differences_on_any_gpu() -> Result<(), String> {
         rotate(64, false);
         rotate(128, true);
         rotate(256, true);
+        rotate(512, true);
     })
 }
 
@@ -393,7 +397,8 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
         let parameters = outs.iter().fold(parameters, |all, out| all.and(*out));
         let name = format!("attention_backward_{name}_{width}");
         let grid = [heads, tiles.len() / 6, width.div_ceil(128)];
-        gpu.launch(&name, grid, 256, parameters);
+        let shared = if width > 256 { 128 * (width + 12) } else { 0 };
+        gpu.launch_with_shared(&name, grid, 256, shared, parameters);
     };
     launch(&mut gpu, "dq", &of_queries, &outs[..1]);
     launch(&mut gpu, "dkv", &of_keys, &outs[1..]);
@@ -410,6 +415,7 @@ fn attention_backward_handles_shared_prompts_on_any_gpu() -> Result<(), String> 
         attend(3, 1, 64, 0);
         attend(2, 2, 128, 0);
         attend(2, 1, 256, 0);
+        attend(1, 1, 512, 0);
     })
 }
 

@@ -231,6 +231,12 @@ fn check_all_families(folder: &Path) {
         "model_type": "gemma3_text", "head_dim": 256, "hidden_act": "gelu_pytorch_tanh",
         "layer_types": ["sliding_attention", "full_attention"], "sliding_window": 128,
     });
+    let gemma4 = json!({
+        "model_type": "gemma4_text", "head_dim": 256, "hidden_act": "gelu_pytorch_tanh", "num_hidden_layers": 4,
+        "layer_types": ["sliding_attention", "full_attention", "sliding_attention", "full_attention"],
+        "sliding_window": 128, "num_kv_shared_layers": 2, "use_double_wide_mlp": true,
+        "vocab_size_per_layer_input": 2048, "final_logit_softcapping": 30.0,
+    });
     let lfm2 = json!({
         "model_type": "lfm2", "layer_types": ["conv", "full_attention"], "block_auto_adjust_ff_dim": false,
     });
@@ -246,6 +252,7 @@ fn check_all_families(folder: &Path) {
         (&qwen2, Dtype::Blocks(BlockFormat::Q4_0)),
         (&qwen3, Dtype::Bf16),
         (&gemma3, Dtype::Bf16),
+        (&gemma4, Dtype::Bf16),
         (&lfm2, Dtype::Bf16),
         (&qwen3_5, Dtype::Bf16),
     ] {

@@ -11,15 +11,20 @@ use crate::{
 
 // The kinds of layers in `layer_types`.
 pub(super) const FULL: &str = "full_attention";
-const SLIDING: &str = "sliding_attention";
+pub(super) const SLIDING: &str = "sliding_attention";
 const DELTA_NET: &str = "linear_attention";
 const CONVOLUTION: &str = "conv";
 
-/// Newer Gemma 3 configs have RoPE parameters per layer type. This rewrites them to the older keys.
-pub(super) fn flatten_rope_parameters(json: &mut Value) {
+/// Newer Gemma configs have RoPE parameters per layer type. This rewrites them to the older keys.
+pub(super) fn flatten_rope_parameters(json: &mut Value) -> Result<()> {
     let rotations = &json["rope_parameters"];
     if !rotations[FULL].is_object() {
-        return;
+        return Ok(());
+    }
+    if let Some(kind) = rotations[SLIDING]["rope_type"].as_str()
+        && kind != "default"
+    {
+        return unsupported(format!("RoPE of type `{kind}` in sliding-window layers"));
     }
     let local = rotations[SLIDING]["rope_theta"].clone();
     let full = rotations[FULL].clone();
@@ -27,6 +32,7 @@ pub(super) fn flatten_rope_parameters(json: &mut Value) {
     if !local.is_null() {
         json["rope_local_base_freq"] = local;
     }
+    Ok(())
 }
 
 impl HfConfig {
@@ -68,17 +74,21 @@ impl HfConfig {
         })
     }
 
-    /// The sliding window configuration, or `None` if no layer's window is shorter than the
-    /// context.
+    /// The sliding window configuration, or `None` if no layer differs from one with full
+    /// attention.
     pub(super) fn window(&self, architecture: Architecture) -> Option<SlidingWindow> {
-        use Architecture::{Gemma3, Ministral3, Mistral, Mistral3, Phi3, Qwen2, Qwen3, SmolLm3};
+        use Architecture::{
+            Gemma3, Gemma3Text, Gemma4, Gemma4Text, Ministral3, Mistral, Mistral3, Phi3, Qwen2,
+            Qwen3, SmolLm3,
+        };
         let switched_on = self.use_sliding_window == Some(true);
         let given = self.sliding_window;
         let tokens = match architecture {
             Qwen2 | Qwen3 | SmolLm3 if switched_on => given.flatten(),
             // `null` means that there is no window. If the key is absent, `transformers` uses
             // 4,096.
-            Mistral | Gemma3 => given.unwrap_or(Some(4096)),
+            Mistral | Gemma3 | Gemma3Text => given.unwrap_or(Some(4096)),
+            Gemma4 | Gemma4Text => given.unwrap_or(Some(512)),
             Ministral3 | Mistral3 | Phi3 => given.flatten(),
             // The window is switched off, or the architecture ignores the key.
             _ => None,
@@ -89,20 +99,28 @@ impl HfConfig {
             .or(self.private_sliding_window_pattern)
             .unwrap_or(6)
             .max(1);
-        let layers = self.layers_of(SLIDING, |layer| match architecture {
+        let mut layers = self.layers_of(SLIDING, |layer| match architecture {
             Qwen2 | Qwen3 => layer >= first,
             SmolLm3 => self.layers_without_rope(architecture).contains(&layer),
-            Gemma3 => !(layer + 1).is_multiple_of(pattern),
+            Gemma3 | Gemma3Text => !(layer + 1).is_multiple_of(pattern),
+            Gemma4 | Gemma4Text => !(layer + 1).is_multiple_of(6),
             _ => true,
         });
+        if architecture.is_gemma4() {
+            // transformers gives the last layer full attention, whatever `layer_types` says.
+            layers.retain(|layer| layer + 1 < self.num_hidden_layers);
+        }
         let longest = self
             .max_position_embeddings
             .unwrap_or(architecture.family().max_positions);
         let rope_theta = self.rope_local_base_freq.unwrap_or(1e4);
-        (tokens < longest && !layers.is_empty()).then_some(SlidingWindow {
+        // Gemma's windowed layers have their own RoPE, even if the window holds the whole context.
+        let differs = tokens < longest || architecture.is_gemma();
+        (differs && !layers.is_empty()).then_some(SlidingWindow {
             layers,
             tokens: tokens.max(1),
-            rope_theta: (architecture == Gemma3).then_some(rope_theta),
+            rope_theta: architecture.is_gemma().then_some(rope_theta),
+            head_dim: None,
         })
     }
 
@@ -161,18 +179,13 @@ pub(super) fn write(config: &ModelConfig, json: &mut Value) {
         None if config.window_at(layer).is_some() => SLIDING,
         None => FULL,
     };
-    if config.recurrent.is_some() || config.window.is_some() {
+    if config.recurrent.is_some() || config.window.is_some() || config.architecture.is_gemma() {
         json["layer_types"] = (0..config.layers).map(kind).collect();
     }
     if let Some(window) = &config.window {
         json["sliding_window"] = window.tokens.into();
         json["use_sliding_window"] = true.into();
         json["rope_local_base_freq"] = window.rope_theta.map(number).into();
-    }
-    if config.architecture == Architecture::Gemma3 {
-        let attention = config.multipliers.attention.unwrap_or(1.0);
-        json["query_pre_attn_scalar"] = number(1.0 / (attention * attention));
-        json["hidden_activation"] = "gelu_pytorch_tanh".into();
     }
     let Some(recurrent) = &config.recurrent else {
         return;

@@ -62,6 +62,13 @@ impl Rope {
             "linear" => Ok(RopeScaling::Linear {
                 factor: need("factor", self.factor)?,
             }),
+            "proportional" => Ok(RopeScaling::Proportional {
+                fraction: need(
+                    "partial_rotary_factor",
+                    self.partial_rotary_factor.or(Some(1.0)),
+                )?,
+                factor: need("factor", self.factor.or(Some(1.0)))?,
+            }),
             "llama3" => {
                 let low_freq_factor = need("low_freq_factor", self.low_freq_factor)?;
                 let high_freq_factor = need("high_freq_factor", self.high_freq_factor)?;
@@ -171,6 +178,11 @@ pub(super) fn write(config: &ModelConfig) -> Result<Value> {
     Ok(match &config.rope_scaling {
         RopeScaling::None => Value::Null,
         RopeScaling::Linear { factor } => json!({"rope_type": "linear", "factor": number(*factor)}),
+        RopeScaling::Proportional { fraction, factor } => json!({
+            "rope_type": "proportional",
+            "partial_rotary_factor": number(*fraction),
+            "factor": number(*factor),
+        }),
         RopeScaling::Llama3 {
             factor,
             low_freq_factor,

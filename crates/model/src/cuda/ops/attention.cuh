@@ -24,6 +24,18 @@ constexpr int PAGES_PER_TILE = TILE_KEYS / PAGE_SIZE;
 template <int HEAD_DIM>
 constexpr int HEAD_CHUNK = HEAD_DIM < 128 ? HEAD_DIM : 128;
 
+// A warp has no registers for the output of a head wider than 256. Consecutive blocks along z then take one part of it
+// each, and compute the same scores.
+template <int HEAD_DIM>
+constexpr int OUTPUT_DIMS = HEAD_DIM < 256 ? HEAD_DIM : 256;
+template <int HEAD_DIM>
+constexpr int OUTPUT_PARTS = HEAD_DIM / OUTPUT_DIMS<HEAD_DIM>;
+
+template <int HEAD_DIM>
+__device__ inline int first_output_dim() {
+    return blockIdx.z % OUTPUT_PARTS<HEAD_DIM> * OUTPUT_DIMS<HEAD_DIM>;
+}
+
 // Returns sum_scale * sum + factor * x. The intrinsics keep the compiler from choosing which product is rounded.
 __device__ inline float rescale_and_add(float sum, float sum_scale, float x, float factor) {
     return __fmaf_rn(sum_scale, sum, __fmul_rn(factor, x));

@@ -28,6 +28,10 @@ struct AttentionBackwardArgs {
 template <int HEAD_DIM>
 constexpr int STAGE_ROWS = HEAD_DIM > 128 ? 16 : 32;
 
+// The rows of a wider head don't fit in registers, and its stages don't fit in static shared memory.
+template <int HEAD_DIM>
+constexpr bool IS_RESIDENT = HEAD_DIM <= 256;
+
 // Computes delta = rowsum(dO * O), and stores it next to the logsumexp. `out` and `d_out` are [rows, stride].
 //
 // Grid: (rows * heads / 4), 128 threads, with one warp per head.
@@ -82,6 +86,20 @@ __device__ inline void matmul_nt(float (&d)[2][4], const u32 (&resident)[HEAD_DI
         }
 }
 
+// The same for an A that isn't resident. The lane's two rows of it, `own`, are read again through the cache.
+template <int HEAD_DIM>
+__device__ inline void matmul_nt(float (&d)[2][4], const bf16* src, int stride, const int (&own)[2],
+                                 const bf16 (*rows)[HEAD_DIM + 8]) {
+    const int quad = threadIdx.x % 32 / 4, column = threadIdx.x % 4 * 8;
+    const bf16 *const top = src + (size_t)own[0] * stride + column, *const bottom = src + (size_t)own[1] * stride + column;
+#pragma unroll 4
+    for (int i = 0; i < HEAD_DIM; i += 32) {
+        const uint4 a_top = *(const uint4*)(top + i), a_bottom = *(const uint4*)(bottom + i);
+#pragma unroll
+        for (int half = 0; half < 2; half++) mma(d[half], a_top, a_bottom, *(const uint4*)&rows[8 * half + quad][column + i]);
+    }
+}
+
 // Computes out += A B, where A is `weights` and B is 16 `rows` in shared memory, from dimension `first` on.
 template <int HEAD_DIM>
 __device__ inline void matmul_nn(float (&out)[HEAD_CHUNK<HEAD_DIM> / 8][4], const float (&weights)[2][4],
@@ -118,7 +136,14 @@ template <int HEAD_DIM, bool DKV>
 __device__ inline void attention_backward_mma(const AttentionBackwardArgs& args, const PackedTile* tiles, bf16* dk_or_dq,
                                           bf16* dv) {
     constexpr int STEP = STAGE_ROWS<HEAD_DIM>;
-    __shared__ __align__(16) BackwardStage<HEAD_DIM> stages[2];
+    BackwardStage<HEAD_DIM>* stages;
+    if constexpr (IS_RESIDENT<HEAD_DIM>) {
+        __shared__ __align__(16) BackwardStage<HEAD_DIM> static_stages[2];
+        stages = static_stages;
+    } else {
+        extern __shared__ __align__(16) bf16 dynamic_stages[];
+        stages = (BackwardStage<HEAD_DIM>*)dynamic_stages;
+    }
     const int first_dim = HEAD_DIM > HEAD_CHUNK<HEAD_DIM> ? blockIdx.z * HEAD_CHUNK<HEAD_DIM> : 0;
     const PackedTile tile = tiles[blockIdx.y];
     const int lane = threadIdx.x % 32, quad = lane / 4, quad_lane = lane % 4, streamed_rows = tile.len[0] + tile.len[1];
@@ -166,7 +191,7 @@ __device__ inline void attention_backward_mma(const AttentionBackwardArgs& args,
     u32 resident[2][HEAD_DIM / 16][4];
 #pragma unroll
     for (int i = 0; i < 2; i++)
-        load_a_fragments<HEAD_DIM>(resident[i], operands[DKV][i], strides[DKV][i], clamped_rows);
+        if (IS_RESIDENT<HEAD_DIM>) load_a_fragments<HEAD_DIM>(resident[i], operands[DKV][i], strides[DKV][i], clamped_rows);
     float2 row_lse_delta[2] = {};
     if (!DKV)
 #pragma unroll
@@ -183,8 +208,14 @@ __device__ inline void attention_backward_mma(const AttentionBackwardArgs& args,
             const int first = begin + start;
             if (DKV ? first + 15 < causal_edge : first > causal_edge) continue;
             float scores[2][4] = {}, ds[2][4] = {};
-            matmul_nt<HEAD_DIM>(scores, resident[0], &stage.rows[0][start]);
-            matmul_nt<HEAD_DIM>(ds, resident[1], &stage.rows[1][start]);
+            const auto multiply = [&](float (&d)[2][4], int i) {
+                if constexpr (IS_RESIDENT<HEAD_DIM>)
+                    matmul_nt<HEAD_DIM>(d, resident[i], &stage.rows[i][start]);
+                else
+                    matmul_nt<HEAD_DIM>(d, operands[DKV][i], strides[DKV][i], clamped_rows, &stage.rows[i][start]);
+            };
+            multiply(scores, 0);
+            multiply(ds, 1);
 #pragma unroll
             for (int i = 0; i < 8; i++) {
                 const int other = start + i / 4 * 8 + 2 * quad_lane + i % 2, streamed_index = begin + other;
@@ -250,4 +281,12 @@ attention_backward_dkv_256(AttentionBackwardArgs args, const PackedTile* tiles, 
 KERNEL(256, 1)
 attention_backward_dq_256(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dq) {
     attention_backward<256, false>(args, tiles, dq, nullptr);
+}
+KERNEL(256, 1)
+attention_backward_dkv_512(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dk, bf16* dv) {
+    attention_backward<512, true>(args, tiles, dk, dv);
+}
+KERNEL(256, 1)
+attention_backward_dq_512(AttentionBackwardArgs args, const PackedTile* tiles, bf16* dq) {
+    attention_backward<512, false>(args, tiles, dq, nullptr);
 }

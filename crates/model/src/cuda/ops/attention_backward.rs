@@ -8,6 +8,9 @@ use super::{
 };
 use crate::cuda::driver::{Gpu, Launch, Target, Work};
 
+/// Wider heads have their stages in dynamic shared memory.
+const MAX_RESIDENT_HEAD_DIM: usize = 256;
+
 kernel_structs! {
     AttentionBackwardArgs in "attention_backward.cu" {
         q: u64, kv: u64, d_out: u64, lse_delta: u64, positions: u64, stride: i32, heads: i32, kv_heads: i32,
@@ -20,10 +23,16 @@ kernels! {
     AttentionBackwardPreprocess for ["attention_backward_preprocess"] {
         lse: u64, out: u64, d_out: u64, lse_delta: u64, stride: i32, heads: i32, head_dim: i32, rows: i32,
     }
-    AttentionBackwardDkv for ["attention_backward_dkv_64", "attention_backward_dkv_128", "attention_backward_dkv_256"] {
+    AttentionBackwardDkv for [
+        "attention_backward_dkv_64", "attention_backward_dkv_128", "attention_backward_dkv_256",
+        "attention_backward_dkv_512",
+    ] {
         args: AttentionBackwardArgs, tiles: u64, dk: u64, dv: u64,
     }
-    AttentionBackwardDq for ["attention_backward_dq_64", "attention_backward_dq_128", "attention_backward_dq_256"] {
+    AttentionBackwardDq for [
+        "attention_backward_dq_64", "attention_backward_dq_128", "attention_backward_dq_256",
+        "attention_backward_dq_512",
+    ] {
         args: AttentionBackwardArgs, tiles: u64, dq: u64,
     }
 }
@@ -49,6 +58,10 @@ impl AttentionBackwardArgs {
             flops: 2 * (2 + outputs) * shape.attended * heads * shape.head_dim,
         };
         let launch = Launch::new([heads, tiles, shape.head_dim.div_ceil(128)], 256, work);
+        if shape.head_dim > MAX_RESIDENT_HEAD_DIM {
+            // These are two of `BackwardStage`, with 16 padded rows of two operands.
+            return launch.with_shared_bytes(2 * 16 * (2 * 2 * (shape.head_dim + 8) + 16));
+        }
         if gpu.target() == Target::Portable || shape.head_dim > MAX_PACKED_HEAD_DIM {
             return launch;
         }

@@ -10,7 +10,9 @@
 // A warp streams its keys and then its values through a ring of stages in shared memory. A stage has 64 dimensions of
 // one page. On Hopper, the first stages are requested before the previous kernel has ended.
 //
-// Grid: (rows, kv_heads, splits), 128 threads.
+// The blocks for the parts of a wide head would race to store the new key, so they need a `stores_keys` of 0 too.
+//
+// Grid: (rows, kv_heads, splits * parts of a head), 128 threads.
 #include "attention.cuh"
 #include "hopper.cuh"
 #include "rope.cuh"
@@ -37,6 +39,7 @@ struct DecodeMemory {
 template <int HEAD_DIM>
 struct TileStream {
     static constexpr int KEY_PIECES = PAGES_PER_TILE * HEAD_DIM / STAGE_DIMS;
+    static constexpr int VALUE_PIECES = PAGES_PER_TILE * OUTPUT_DIMS<HEAD_DIM> / STAGE_DIMS;
     const bf16* keys[PAGES_PER_TILE];
     WarpMemory& memory;
 
@@ -59,10 +62,10 @@ struct TileStream {
     __device__ void request(int piece) const {
         constexpr int VECTORS_PER_KEY = STAGE_DIMS / 8;
         const bool is_keys = piece < KEY_PIECES;
-        const int first = piece % KEY_PIECES / PAGES_PER_TILE * STAGE_DIMS;
+        const int first = piece % KEY_PIECES / PAGES_PER_TILE * STAGE_DIMS + (is_keys ? 0 : first_output_dim<HEAD_DIM>());
 #pragma unroll
         for (int i = 0; i < PAGE_SIZE * VECTORS_PER_KEY; i += 32) {
-            if (piece >= 2 * KEY_PIECES) break;
+            if (piece >= KEY_PIECES + VALUE_PIECES) break;
             const int vector = i + threadIdx.x % 32;
             const int src = is_keys ? vector / VECTORS_PER_KEY * HEAD_DIM + first + vector % VECTORS_PER_KEY * 8
                                     : PAGE_SIZE * (HEAD_DIM + first) + 8 * vector;
@@ -175,19 +178,19 @@ __device__ inline void attend_to_split(DecodeMemory<HEAD_DIM>& memory, const Til
                                        const DecodeTile& tile, const KvCache& cache, const SplitPartials& partials) {
     const int warp = threadIdx.x / 32, quad = threadIdx.x % 32 / 4, quad_lane = threadIdx.x % 4;
     float2 softmax[2] = {{MIN_SCORE, 0.0f}, {MIN_SCORE, 0.0f}};
-    float out[HEAD_DIM / STAGE_DIMS][STAGE_DIMS / 8][4] = {};
+    float out[OUTPUT_DIMS<HEAD_DIM> / STAGE_DIMS][STAGE_DIMS / 8][4] = {};
     if (tile.has_keys()) {
         u32 probs[PAGES_PER_TILE][4];
         score_tile(probs, softmax, memory.queries[0], stream, tile, cache.window);
 #pragma unroll
-        for (int i = 0; i < stream.KEY_PIECES; i++) {
+        for (int i = 0; i < stream.VALUE_PIECES; i++) {
             accumulate_pv(out[i / PAGES_PER_TILE], probs[i % PAGES_PER_TILE], stream.wait_for(stream.KEY_PIECES + i));
             stream.release(stream.KEY_PIECES + i);
         }
     }
 
 #pragma unroll
-    for (int chunk = 0; chunk < HEAD_DIM / STAGE_DIMS; chunk++) {
+    for (int chunk = 0; chunk < OUTPUT_DIMS<HEAD_DIM> / STAGE_DIMS; chunk++) {
         if (chunk > 0) __syncthreads();
 #pragma unroll
         for (int r = 0; r < 2; r++) {
@@ -198,8 +201,8 @@ __device__ inline void attend_to_split(DecodeMemory<HEAD_DIM>& memory, const Til
             for (int j = 0; j < STAGE_DIMS / 8; j++) *(float2*)(dst + 8 * j) = {out[chunk][j][2 * r], out[chunk][j][2 * r + 1]};
         }
         __syncthreads();
-        store_split<HEAD_DIM>(memory, cache.heads, tile.group, tile.tokens, tile.start / SPLIT_KEYS, chunk * STAGE_DIMS,
-                              partials);
+        store_split<HEAD_DIM>(memory, cache.heads, tile.group, tile.tokens, tile.start / SPLIT_KEYS,
+                              first_output_dim<HEAD_DIM>() + chunk * STAGE_DIMS, partials);
     }
 }
 
@@ -209,7 +212,7 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
     extern __shared__ __align__(16) bf16 shared[];
     DecodeMemory<HEAD_DIM>& memory = *(DecodeMemory<HEAD_DIM>*)shared;
     let_next_kernel_start();
-    const int warp = threadIdx.x / 32, split = blockIdx.z, group = cache.heads / cache.kv_heads;
+    const int warp = threadIdx.x / 32, split = blockIdx.z / OUTPUT_PARTS<HEAD_DIM>, group = cache.heads / cache.kv_heads;
     const int2 row = cache.positions[blockIdx.x];
     if (row.x < 0) return;
     const int tokens = stores_keys ? 1 : tokens_of_block(cache, row.y, 16 / group);
@@ -254,4 +257,8 @@ decode_attention_128(const float* qkv, RopeArgs rope, KvCache cache, SplitPartia
 KERNEL(128, 2)
 decode_attention_256(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
     decode_attention<256>(qkv, rope, cache, partials, stores_keys);
+}
+KERNEL(128, 2)
+decode_attention_512(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
+    decode_attention<512>(qkv, rope, cache, partials, stores_keys);
 }

@@ -3,7 +3,7 @@
 use tina_model_files::Result;
 
 use super::{
-    kv_cache::{AttentionShape, KvCache},
+    kv_cache::{AttentionShape, KvCache, MAX_OUTPUT_DIMS},
     rope::RopeArgs,
 };
 use crate::cuda::driver::{Gpu, Launch, Target, Work};
@@ -17,7 +17,7 @@ kernel_structs! {
 
 kernels! {
     "decode_attention.cu";
-    DecodeAttention for ["decode_attention_64", "decode_attention_128", "decode_attention_256"] {
+    DecodeAttention for ["decode_attention_64", "decode_attention_128", "decode_attention_256", "decode_attention_512"] {
         qkv: u64, rope: RopeArgs, cache: KvCache, partials: SplitPartials, stores_keys: i32,
     }
 }
@@ -38,7 +38,8 @@ impl DecodeAttention {
             bytes: 4 * shape.attended * kv_heads * shape.head_dim,
             flops: 4 * shape.attended * self.cache.heads as usize * shape.head_dim,
         };
-        let grid = [shape.rows, kv_heads, self.partials.splits as usize];
+        let parts = shape.head_dim.div_ceil(MAX_OUTPUT_DIMS);
+        let grid = [shape.rows, kv_heads, self.partials.splits as usize * parts];
         let kernel = format!("decode_attention_{}", shape.head_dim);
         let shared_bytes = shared_bytes(gpu.target(), shape.head_dim);
         let launch = Launch::new(grid, 128, work).with_shared_bytes(shared_bytes);
@@ -57,8 +58,9 @@ mod tests {
 
     #[test]
     fn several_blocks_fit_on_an_sm_of_every_card() {
-        let on_geforce = [64, 128, 256].map(|width| blocks_per_sm(Target::Portable, width, 100));
-        assert_eq!(on_geforce, [3, 3, 2]);
+        let on_geforce =
+            [64, 128, 256, 512].map(|width| blocks_per_sm(Target::Portable, width, 100));
+        assert_eq!(on_geforce, [3, 3, 2, 2]);
         assert_eq!(blocks_per_sm(Target::Hopper, 128, 228), 3);
     }
 }

@@ -7,7 +7,7 @@
 //
 // `out` is [rows, stride]. `lse` [rows, heads] gets the logsumexp for the backward pass, unless it is null.
 //
-// Grid: (kv_heads, tiles), 256 threads.
+// Grid: (kv_heads, tiles, parts of a head), 256 threads.
 #include "attention.cuh"
 
 constexpr int QUARTERS = 4;
@@ -54,8 +54,8 @@ __device__ inline void copy_keys(bf16* stage, const PagedSequence& sequence, int
 template <int HEAD_DIM>
 __device__ inline void copy_values(bf16* stage, const PagedSequence& sequence, int start, int quarter, int key_tiles) {
     constexpr int VALUES = PAGE_SIZE * HEAD_CHUNK<HEAD_DIM> / QUARTERS;
-    copy_pages<HEAD_DIM, VALUES / 8, false>(stage, sequence, start, PAGE_SIZE * HEAD_DIM + quarter * VALUES,
-                                            key_tiles * PAGES_PER_TILE);
+    const int first = PAGE_SIZE * (HEAD_DIM + first_output_dim<HEAD_DIM>()) + quarter * VALUES;
+    copy_pages<HEAD_DIM, VALUES / 8, false>(stage, sequence, start, first, key_tiles * PAGES_PER_TILE);
 }
 
 // Accumulates Q K^T for 64 keys in shared memory and one chunk of the head. Queries are loaded again for every tile of
@@ -121,19 +121,19 @@ __device__ inline void find_queries(u32 (&q_offsets)[2], int (&position)[2], con
 
 template <int HEAD_DIM>
 __device__ inline void store_output(const FlashAttentionArgs& args, const KvCache& cache,
-                                    const float (&out)[HEAD_DIM / 8][4], const OnlineSoftmax (&softmax)[2]) {
-    const int quad_lane = threadIdx.x % 4;
+                                    const float (&out)[OUTPUT_DIMS<HEAD_DIM> / 8][4], const OnlineSoftmax (&softmax)[2]) {
+    const int first_dim = first_output_dim<HEAD_DIM>() + 2 * (threadIdx.x % 4);
     const int2 tile = args.tiles[blockIdx.y];
 #pragma unroll
     for (int r = 0; r < 2; r++) {
         const QueryRow query(cache, r);
         if (query.token >= tile.y) continue;
         const size_t row = tile.x + query.token;
-        if (args.lse && quad_lane == 0) args.lse[row * cache.heads + query.head] = softmax[r].logsumexp();
+        if (args.lse && first_dim == 0) args.lse[row * cache.heads + query.head] = softmax[r].logsumexp();
         const float inverse_sum = 1.0f / softmax[r].sum;
-        bf16* const dst = args.out + row * args.stride + query.head * HEAD_DIM + 2 * quad_lane;
+        bf16* const dst = args.out + row * args.stride + query.head * HEAD_DIM + first_dim;
 #pragma unroll
-        for (int j = 0; j < HEAD_DIM / 8; j++)
+        for (int j = 0; j < OUTPUT_DIMS<HEAD_DIM> / 8; j++)
             *(u32*)(dst + 8 * j) = pack_bf16(out[j][2 * r] * inverse_sum, out[j][2 * r + 1] * inverse_sum);
     }
 }
@@ -141,6 +141,7 @@ __device__ inline void store_output(const FlashAttentionArgs& args, const KvCach
 template <int HEAD_DIM>
 __device__ inline void flash_attention(const FlashAttentionArgs& args, const KvCache& cache) {
     constexpr int CHUNKS = HEAD_DIM / HEAD_CHUNK<HEAD_DIM>, FRAGMENTS = HEAD_CHUNK<HEAD_DIM> / 8 / QUARTERS;
+    constexpr int VALUE_STAGES = QUARTERS * OUTPUT_DIMS<HEAD_DIM> / HEAD_CHUNK<HEAD_DIM>;
     __shared__ __align__(16) bf16 stages[2][TILE_KEYS * HEAD_CHUNK<HEAD_DIM>];
     const int2 tile = args.tiles[blockIdx.y], last = cache.positions[tile.x + tile.y - 1];
     const PagedSequence sequence = {cache, cache.page_tables + (size_t)last.y * cache.max_pages, last.x};
@@ -153,7 +154,7 @@ __device__ inline void flash_attention(const FlashAttentionArgs& args, const KvC
     // The causal mask hides all later keys from this whole warp.
     const int visible = __reduce_max_sync(FULL_MASK, max(position[0], position[1])) + 1;
 
-    float out[HEAD_DIM / 8][4] = {};
+    float out[OUTPUT_DIMS<HEAD_DIM> / 8][4] = {};
     OnlineSoftmax softmax[2];
     int free_stage = 0;
     // Waits for the stage in flight and returns it. The other buffer is then free for the next copy.
@@ -195,9 +196,9 @@ __device__ inline void flash_attention(const FlashAttentionArgs& args, const KvC
 #pragma unroll
         for (int r = 0; r < 2; r++) rescale[r] = softmax[r].add(merge_tiles(tile_softmax[r], factors[r]));
 #pragma unroll
-        for (int quarter = 0; quarter < QUARTERS * CHUNKS; quarter++) {
+        for (int quarter = 0; quarter < VALUE_STAGES; quarter++) {
             const bf16* const values = wait_for_stage();
-            if (quarter + 1 < QUARTERS * CHUNKS)
+            if (quarter + 1 < VALUE_STAGES)
                 copy_values<HEAD_DIM>(stages[free_stage], sequence, start, quarter + 1, key_tiles);
             else if (start + SPLIT_KEYS <= last.x)
                 copy_keys<HEAD_DIM>(stages[free_stage], sequence, start + SPLIT_KEYS, 0);
@@ -219,3 +220,5 @@ KERNEL(256, 1)
 flash_attention_128(FlashAttentionArgs args, KvCache cache) { flash_attention<128>(args, cache); }
 KERNEL(256, 1)
 flash_attention_256(FlashAttentionArgs args, KvCache cache) { flash_attention<256>(args, cache); }
+KERNEL(256, 1)
+flash_attention_512(FlashAttentionArgs args, KvCache cache) { flash_attention<512>(args, cache); }

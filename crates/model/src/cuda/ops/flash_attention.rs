@@ -2,7 +2,7 @@
 
 use tina_model_files::Result;
 
-use super::kv_cache::{AttentionShape, KvCache};
+use super::kv_cache::{AttentionShape, KvCache, MAX_OUTPUT_DIMS};
 use crate::cuda::driver::{Gpu, Launch, Work};
 
 /// The number of query vectors for one KV head that a thread block handles.
@@ -14,7 +14,7 @@ kernel_structs! {
 
 kernels! {
     "flash_attention.cu";
-    FlashAttention for ["flash_attention_64", "flash_attention_128", "flash_attention_256"] {
+    FlashAttention for ["flash_attention_64", "flash_attention_128", "flash_attention_256", "flash_attention_512"] {
         args: FlashAttentionArgs, cache: KvCache,
     }
 }
@@ -28,6 +28,7 @@ impl FlashAttention {
             flops: 4 * shape.attended * heads * shape.head_dim,
         };
         let kernel = format!("flash_attention_{}", shape.head_dim);
-        gpu.launch(&kernel, self, Launch::new([kv_heads, tiles, 1], 256, work))
+        let grid = [kv_heads, tiles, shape.head_dim.div_ceil(MAX_OUTPUT_DIMS)];
+        gpu.launch(&kernel, self, Launch::new(grid, 256, work))
     }
 }

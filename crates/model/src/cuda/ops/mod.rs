@@ -26,12 +26,14 @@ pub(crate) mod matmul;
 mod matmul_descriptor;
 pub(crate) mod optimizer;
 pub(crate) mod packed_attention;
+pub(crate) mod per_layer;
 pub(crate) mod quantized_matmul;
 pub(crate) mod rms_norm;
 pub(crate) mod rope;
 pub(crate) mod sampling;
 pub(crate) mod short_conv;
 pub(crate) mod sliced_matmul;
+pub(crate) mod softcap;
 pub(crate) mod top_k;
 
 use half::bf16;

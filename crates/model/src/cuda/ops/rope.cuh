@@ -1,9 +1,9 @@
 #pragma once
 #include "kv_cache.cuh"
 
-// The steps between the QKV projection and attention: the bias, QK-norm (Qwen3) and the rotary embedding (RoPE). RoPE
-// uses the NeoX layout, in which dimension i pairs with i + rotary_pairs. Queries are also multiplied by log2(e) /
-// sqrt(head_dim), so that the softmax can use exp2.
+// The steps between the QKV projection and attention: the bias, QK-norm (Qwen3), the norm of values (Gemma 4) and the
+// rotary embedding (RoPE). RoPE uses the NeoX layout, in which dimension i pairs with i + rotary_pairs. Queries are also
+// multiplied by log2(e) / sqrt(head_dim), so that the softmax can use exp2.
 //
 // The projection's output qkv [rows, heads + 2 * kv_heads, head_dim] is f32. Qwen2's keys have biases in the hundreds,
 // so the sum should be rounded only once. The host computes the cos_sin tables, [positions, rotary_pairs].
@@ -18,6 +18,11 @@ struct RopeArgs {
     int rows;
     int rotary_pairs;  // This is below head_dim / 2 for partial rotary embeddings (Phi).
     int gated;         // This is 1 if an output gate follows each query in qkv.
+    int shares_kv;     // This is 1 if qkv has only queries, which attend to an earlier layer's keys and values.
+    int norms_values;  // This is 1 if values go through an RMSNorm without weights.
+
+    // Returns the number of query, key and value heads in qkv.
+    __device__ int heads(int query_heads, int kv_heads) const { return query_heads + (shares_kv ? 0 : 2 * kv_heads); }
 
     // Returns the offset of a head in qkv, in units of head_dim. `heads` counts q, k and v, but no gates.
     __device__ size_t offset(int row, int head, int heads, int query_heads) const {
@@ -65,13 +70,22 @@ __device__ inline void apply_rope(float (&x)[N], const float2* cos_sin, int rota
     }
 }
 
+// A whole warp calls this for the same head.
+template <int N>
+__device__ inline float head_rstd(const float (&x)[N], float eps) {
+    float sum_squares = 0.0f;
+#pragma unroll
+    for (int i = 0; i < N; i++) sum_squares = __fmaf_rn(x[i], x[i], sum_squares);
+    return rsqrtf(__fmaf_rn(warp_sum(sum_squares), 1.0f / (32 * N), eps));
+}
+
 // One warp processes one head of a row. It writes a query to `q` [head_dim], and a key or value to the KV cache
 // if there is one.
 template <int HEAD_DIM>
 __device__ inline void rope_head(const float* qkv, const RopeArgs& rope, const KvCache& cache, int row, int2 position,
                                  int head, bf16* q) {
     constexpr int N = HEAD_DIM / 32;
-    const int heads = cache.heads + 2 * cache.kv_heads, lane = threadIdx.x % 32;
+    const int heads = rope.heads(cache.heads, cache.kv_heads), lane = threadIdx.x % 32;
     float x[N];
     const float* const src = qkv + rope.offset(row, head, heads, cache.heads) * HEAD_DIM + lane;
 #pragma unroll
@@ -83,15 +97,16 @@ __device__ inline void rope_head(const float* qkv, const RopeArgs& rope, const K
     if (value_head < 0) {
         const float* norm = key_head < 0 ? rope.q_norm : rope.k_norm;
         if (norm) {
-            float sum_squares = 0.0f;
-#pragma unroll
-            for (int i = 0; i < N; i++) sum_squares = __fmaf_rn(x[i], x[i], sum_squares);
-            const float rstd = rsqrtf(__fmaf_rn(warp_sum(sum_squares), 1.0f / HEAD_DIM, rope.eps));
+            const float rstd = head_rstd(x, rope.eps);
 #pragma unroll
             for (int i = 0; i < N; i++) x[i] *= rstd * norm[lane + 32 * i];
         }
         const float2* cos_sin = key_head < 0 ? rope.q_cos_sin : rope.k_cos_sin;
         apply_rope<N>(x, cos_sin + (size_t)position.x * rope.rotary_pairs, rope.rotary_pairs, 1.0f);
+    } else if (rope.norms_values) {
+        const float rstd = head_rstd(x, rope.eps);
+#pragma unroll
+        for (int i = 0; i < N; i++) x[i] *= rstd;
     }
     if (key_head < 0) {
 #pragma unroll

@@ -55,6 +55,9 @@ impl CudaModel {
             gradients: &gradients.values,
             scale: adapter.config().scale(),
         };
+        if back.at.shared_kv.bytes() > 0 {
+            gpu.zero(back.at.shared_kv.at(0), back.at.shared_kv.bytes())?;
+        }
         let d = (back.at.dx, saved.plan.step.rows);
         self.log_probs_backward(scored, logprob_grads, d)?;
         back.norm(saved.last(), &weights.norm, 0, true)?;
@@ -78,6 +81,11 @@ impl Backward<'_, '_> {
         let at = self.pass.step.at;
         let BackwardBuffers { dh_bf16, qkv, .. } = self.at;
 
+        self.pass.apply_scalar(layer, self.at.dh, dh_bf16)?;
+        if layer.has_per_layer_input() {
+            self.per_layer_input(layer)?;
+        }
+
         self.output_norm(layer, DOWN)?;
         self.down_proj_and_activation(layer, own, dh_bf16)?;
 
@@ -92,11 +100,10 @@ impl Backward<'_, '_> {
         match &layer.mixer {
             CudaMixer::Attention(attention) => self.attention(attention, layer, own, lora_cols)?,
             CudaMixer::Recurrent(recurrent) => {
-                let [first, second, ..] = &layer.linears;
                 self.recurrent(
                     recurrent,
-                    first.out_features,
-                    second.in_features + lora_cols,
+                    layer.linears[QKV].out_features,
+                    layer.linears[OUT].in_features + lora_cols,
                 )?;
             }
         }
@@ -109,7 +116,7 @@ impl Backward<'_, '_> {
 
     /// Backpropagates through the norm on a matmul's output, if the layer has one (Gemma). The bf16
     /// gradient buffer `dh_bf16` then holds the gradient of the norm's input.
-    fn output_norm(&self, layer: &CudaLayer, which: usize) -> Result<()> {
+    pub(super) fn output_norm(&self, layer: &CudaLayer, which: usize) -> Result<()> {
         let Some((norm, result)) = self.pass.output_norm(layer, which) else {
             return Ok(());
         };

@@ -5,10 +5,12 @@
 
 use tina_model_files::{Result, config::ModelConfig};
 
-use super::{dropout::CudaDropout, mixers::CudaMixer, workspace::Step};
+use super::{
+    dropout::CudaDropout, mixers::CudaMixer, vocabulary::gradient_stride, workspace::Step,
+};
 use crate::{
     cuda::{
-        CudaAdapter, CudaLayer, CudaLinear,
+        CudaAdapter, CudaLayer, CudaLinear, Weights,
         driver::{Buffer, Gpu, address},
         ops::{
             activation::ActAndMul,
@@ -18,6 +20,7 @@ use crate::{
             linear_input::{LinearInput, LoraDropout},
             matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
             rms_norm::{RmsNorm, RmsNormResidual},
+            softcap::Softcap,
         },
         weights::{CudaWeights, DOWN, GATE_UP, OUT, QKV},
     },
@@ -51,8 +54,6 @@ impl Attended {
 pub(crate) struct CudaPass<'a> {
     pub(crate) gpu: &'a Gpu,
     pub(crate) config: &'a ModelConfig,
-    /// The address of the first layer's KV pages, and the byte offset from one layer to the next.
-    pub(crate) pages: [u64; 2],
     pub(crate) adapter: Option<&'a CudaAdapter>,
     pub(crate) step: Step,
     pub(crate) attended: Attended,
@@ -68,8 +69,52 @@ pub(crate) struct CudaPass<'a> {
 }
 
 impl CudaPass<'_> {
-    /// Writes the token embeddings to the residual stream h.
-    pub(crate) fn embed(&self, embedding: &CudaLinear) -> Result<()> {
+    /// Writes the token embeddings to the residual stream h, and computes the per-layer embeddings.
+    pub(crate) fn embed(&mut self, weights: &Weights) -> Result<()> {
+        self.embed_tokens(&weights.embedding)?;
+        match &weights.per_layer {
+            Some(per_layer) => self.embed_per_layer(per_layer),
+            None => Ok(()),
+        }
+    }
+
+    /// Computes the logits of `rows` rows of x. With softcapping, `slopes` gets its derivative, unless it
+    /// is 0.
+    pub(crate) fn logits(
+        &mut self,
+        weights: &Weights,
+        rows: usize,
+        logits: u64,
+        slopes: u64,
+    ) -> Result<()> {
+        self.project_without_lora(weights.output(), rows, logits)?;
+        let Some(cap) = self.config.logit_softcap else {
+            return Ok(());
+        };
+        Softcap {
+            logits,
+            cap,
+            slopes,
+            vocab_size: self.config.vocab_size as i32,
+            stride: gradient_stride(self.config.vocab_size) as i32,
+        }
+        .launch(self.gpu, rows)
+    }
+
+    /// Multiplies `rows` rows of x by a matrix outside of the layers, and writes f32 to `y`.
+    pub(super) fn project_without_lora(
+        &mut self,
+        linear: &CudaLinear,
+        rows: usize,
+        y: u64,
+    ) -> Result<()> {
+        if self.is_sliced && !self.step.is_training() && linear.is_bf16() {
+            return self.multiply_in_one_slice(linear, rows, y);
+        }
+        self.matmul(linear, rows, 0, [self.step.at.x, 0, y], OutputMode::F32)
+    }
+
+    fn embed_tokens(&self, embedding: &CudaLinear) -> Result<()> {
         let (at, rows, scale) = (&self.step.at, self.step.rows, self.config.embedding_scale());
         let table = match &embedding.weights {
             CudaWeights::Bf16 { values, .. } => values.at(0),
@@ -88,18 +133,28 @@ impl CudaPass<'_> {
     }
 
     /// Runs one decoder layer. The residual stream is read from `h`, written to
-    /// `post_attn_residual` after attention, and to `next` after the MLP. When sampling, all three
+    /// `post_attn_residual` after attention, and to `next` at the end. When sampling, all three
     /// are the same buffer.
     pub(crate) fn layer(&mut self, layer: &CudaLayer) -> Result<()> {
         let at = self.step.at;
         self.layer_before_down_proj(layer)?;
-        self.add_to_residual(layer, DOWN, [at.x, at.post_attn_residual, at.next])
+        if layer.has_per_layer_input() {
+            self.add_to_residual(
+                layer,
+                DOWN,
+                [at.x, at.post_attn_residual, at.post_mlp_residual],
+            )?;
+            self.add_per_layer_input(layer)?;
+        } else {
+            self.add_to_residual(layer, DOWN, [at.x, at.post_attn_residual, at.next])?;
+        }
+        self.apply_scalar(layer, at.next, 0)
     }
 
     /// Recomputes the activations of a checkpointed layer. The backward pass needs the output of
-    /// `down_proj` only if a norm follows it.
+    /// `down_proj` only if a norm or a per-layer embedding follows it.
     pub(crate) fn recompute_layer(&mut self, layer: &CudaLayer) -> Result<()> {
-        if self.output_norm(layer, DOWN).is_some() {
+        if self.output_norm(layer, DOWN).is_some() || layer.has_per_layer_input() {
             return self.layer(layer);
         }
         self.layer_before_down_proj(layer)
@@ -161,7 +216,7 @@ impl CudaPass<'_> {
     /// Adds the output of a projection to the residual stream, through an output norm if the layer
     /// has one. `x` is the GPU address of the projection's input, and `residual` and `next` are those
     /// of the residual stream before and after the addition.
-    fn add_to_residual(
+    pub(super) fn add_to_residual(
         &mut self,
         layer: &CudaLayer,
         which: usize,
@@ -199,9 +254,9 @@ impl CudaPass<'_> {
         layer: &'l CudaLayer,
         which: usize,
     ) -> Option<(&'l Buffer<f32>, u64)> {
-        let half = which / 2;
-        let norm = layer.output_norms[half].as_ref()?;
-        Some((norm, self.step.at.results[half]))
+        let block = which / 2;
+        let norm = layer.output_norms[block].as_ref()?;
+        Some((norm, self.step.at.results[block]))
     }
 
     /// Returns the address and row count of the stacked LoRA A matrices of a fused linear layer.
@@ -227,7 +282,7 @@ impl CudaPass<'_> {
 
     /// Runs a fused linear layer whose input is already written. `at` has the addresses of x, of
     /// the residual to add, and of y.
-    fn linear(
+    pub(super) fn linear(
         &mut self,
         layer: &CudaLayer,
         which: usize,

@@ -15,9 +15,8 @@ use tina_model_files::Result;
 /// The cache is cleared when it reaches this many graphs.
 const MAX_GRAPHS: usize = 256;
 
-/// A graph is identified by the step's arguments, the KV cache's address, and whether an adapter is
-/// used.
-pub(crate) type Key = (Step, u64, bool);
+/// A graph is identified by the step's arguments, and whether an adapter is used.
+pub(crate) type Key = (Step, bool);
 
 /// The CUDA graphs that have been captured, by decode step.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! The passes, which compose the operations of `ops` into a model.
 //!
 //! - `forward`: the layers; `sliced`: those of sampling without cuBLASLt; `mixers`: attention and the
-//!   recurrent layers, which both share; `dropout`: LoRA dropout
+//!   recurrent layers, which both share; `per_layer`: per-layer embeddings; `dropout`: LoRA dropout
 //! - `sampling`: prefill and decode passes; `workspace`: their buffers; `sampling_memory`: an estimate of
 //!   these; `graphs`: CUDA graphs for decode steps; `token_sampling`: samples tokens from logits;
 //!   `inputs`: their upload; `ahead`: queues the next decode step early
@@ -17,6 +17,7 @@ mod inputs;
 mod linear_backward;
 pub(super) mod mixers;
 mod packed;
+pub(super) mod per_layer;
 pub(super) mod sampling;
 pub(super) mod sampling_memory;
 mod sliced;

@@ -3,20 +3,19 @@
 
 use std::sync::{Arc, Weak};
 
-use tina_model_files::Result;
+use tina_model_files::{ModelError, Result};
 
 use super::{
     forward::{Attended, CudaPass},
     mixers::recurrent::GpuSequenceState,
-    token_sampling::{self, PassOutput},
+    token_sampling::{self, PassOutput, decode_sampled},
     workspace::Step,
 };
 use crate::{
     adapter::Adapter,
     cuda::{
         Buffer, CudaAdapter, CudaLinear, CudaModel, CudaPages, Gpu, GpuState, RowRequest, Weights,
-        ops::{matmul::OutputMode, sampling::GatherTokens},
-        weights::AdapterLayout,
+        ops::sampling::GatherTokens, weights::AdapterLayout,
     },
     kernels::attention::Span,
     lock,
@@ -36,6 +35,31 @@ pub(crate) struct PassRows<'a> {
     /// The number of sequences at the end of the pass that decode although they may have several
     /// rows, which are draft tokens.
     pub(crate) drafting: usize,
+}
+
+impl PassRows<'_> {
+    /// Returns the tokens on the host. If they come from an earlier pass, this waits for it.
+    fn token_ids(&self, vocab: usize) -> Result<Vec<u32>> {
+        let Some(earlier) = self.earlier else {
+            return Ok(self.tokens.to_vec());
+        };
+        let rows = self
+            .tokens
+            .iter()
+            .max()
+            .map_or(0, |last| *last as usize + 1);
+        let mut words = vec![0; 2 * rows];
+        earlier.read(0, &mut words)?;
+        let sampled = decode_sampled(&words);
+
+        let ids = Vec::from_iter(self.tokens.iter().map(|row| sampled[*row as usize].token));
+        match ids.iter().find(|id| **id as usize >= vocab) {
+            None => Ok(ids),
+            Some(id) => Err(ModelError::WrongResults(format!(
+                "the kernel `sample_tokens` has sampled token {id} of {vocab}"
+            ))),
+        }
+    }
 }
 
 impl CudaModel {
@@ -58,7 +82,11 @@ impl CudaModel {
         }
         let lora_cols = adapter.as_ref().map_or(0, |adapter| adapter.widest());
         state.matmuls.clear_plans_if_full();
-        let step = state.work.step(self, pages, spans, rows, lora_cols)?;
+        let mut step = state.work.step(self, pages, spans, rows, lora_cols)?;
+        if let Some(per_layer) = &state.weights.per_layer {
+            let words = per_layer.look_up(&rows.token_ids(self.config.vocab_size)?, step.rows);
+            step.at.per_layer_inputs = state.work.upload_per_layer(gpu, words)?;
+        }
         if let Some(earlier) = rows.earlier {
             GatherTokens {
                 sampled: earlier.at(0),
@@ -70,7 +98,6 @@ impl CudaModel {
         let mut pass = CudaPass {
             gpu,
             config: &self.config,
-            pages: [pages.layer(0), pages.layer(1) - pages.layer(0)],
             adapter: adapter.as_deref(),
             step,
             attended: Attended::in_spans(spans, step.rows - step.decoding),
@@ -83,7 +110,7 @@ impl CudaModel {
         };
         let weights = &state.weights;
         if step.decoding == step.rows {
-            let key = (step, pages.layer(0), adapter.is_some());
+            let key = (step, adapter.is_some());
             state.graphs.run([gpu, &state.capture_gpu], key, |gpu| {
                 pass.gpu = gpu;
                 pass.run(weights)
@@ -123,7 +150,7 @@ impl CudaPass<'_> {
     /// Launches the whole pass, from the embedding look-up to token sampling.
     fn run(&mut self, weights: &Weights) -> Result<()> {
         let (Step { wanted, at, .. }, output) = (self.step, weights.output());
-        self.embed(&weights.embedding)?;
+        self.embed(weights)?;
         let mut linears = weights.layers.iter().flat_map(|layer| &layer.linears);
         if self.is_sliced && linears.all(CudaLinear::is_bf16) {
             self.sliced_layers(weights)?;
@@ -135,11 +162,7 @@ impl CudaPass<'_> {
 
         let rows = self.matmul_input(wanted, weights.embedding.in_features, (0, 0));
         self.norm((at.h, at.wanted), &weights.norm, rows)?;
-        if self.is_sliced && output.is_bf16() {
-            self.sliced_logits(output)?;
-        } else {
-            self.matmul(output, wanted, 0, [at.x, 0, at.logits], OutputMode::F32)?;
-        }
+        self.logits(weights, wanted, at.logits, 0)?;
         token_sampling::launch(
             self.gpu,
             wanted,

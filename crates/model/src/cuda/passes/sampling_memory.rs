@@ -30,12 +30,15 @@ pub fn gpu_sampling_bytes(
         widths.widest(),
         widths.max_lora_cols(),
     );
-    let norms = if config.post_norms { hidden } else { 0 };
+    let norms = if widths.has_output_norms() { hidden } else { 0 };
     let slices = slice_floats(config, lora_cols) + hidden / SQUARE_COLUMNS;
     let floats = hidden + widths.qkv + recurrent.convolved + recurrent.results + norms + slices;
     let lora_partials = widest.div_ceil(BLOCK_COLUMNS) * lora_cols;
-    let row =
-        F32 * (floats + lora_partials) + BF16 * (widest + lora_cols + q + 2 * widths.intermediate);
+    // The buffer for the rows of the per-layer table grows in powers of two.
+    let per_layer = (F32 + 2 * BF16) * widths.per_layer_row;
+    let row = per_layer
+        + F32 * (floats + lora_partials)
+        + BF16 * (widest + lora_cols + q + 2 * widths.intermediate);
     // Only decoding sequences need buffers for partial attention results.
     let splits = longest.next_power_of_two().div_ceil(SPLIT_KEYS);
     let slot = F32 * (splits * (q + 2 * config.heads) + config.vocab_size);

@@ -17,22 +17,27 @@ use crate::cuda::{
         linear_output::{LinearOutput, LinearOutputGated, LinearOutputResidual, Slices},
         sliced_matmul::{SlicedMatmul, SlicedMatmulArgs, slice_count},
     },
-    weights::{CudaWeights, DOWN, FUSED_MODULES, GATE_UP, OUT, QKV, matmul_columns},
+    weights::{
+        CudaWeights, DOWN, GATE_UP, OUT, PER_LAYER_GATE, PER_LAYER_PROJECTION, QKV, fused_modules,
+        matmul_columns,
+    },
 };
 
-/// What a matmul finds in the buffer x.
+/// What the previous kernel has left in the buffer x for a matmul.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Input {
     Complete,
     /// The residual stream times a norm's weight. The matmul's output is multiplied by rstd.
     WithoutRstd,
+    /// No kernel has normalized the residual stream yet.
+    Missing,
 }
 
 /// The floats of the largest matmul's slices, for one row.
 pub(crate) fn slice_floats(config: &ModelConfig, lora_cols: usize) -> usize {
     let mut most = 0;
     for layer in 0..config.layers {
-        for modules in FUSED_MODULES {
+        for modules in fused_modules(config) {
             let outputs = matmul_columns(config, layer, modules);
             let slices = slice_count(config.widths(layer, modules[0]).0, outputs);
             most = most.max(slices * (outputs + lora_cols));
@@ -68,11 +73,8 @@ impl CudaLinear {
 
 impl CudaPass<'_> {
     pub(crate) fn sliced_layers(&self, weights: &Weights) -> Result<()> {
-        let mut input = Input::Complete;
+        let mut input = Input::Missing;
         for (index, layer) in weights.layers.iter().enumerate() {
-            if index == 0 {
-                self.complete_norm(&layer.input_norm)?;
-            }
             let next = weights.layers.get(index + 1);
             input = self.sliced_layer(
                 layer,
@@ -83,10 +85,14 @@ impl CudaPass<'_> {
         Ok(())
     }
 
-    /// Computes the logits from x. One slice is the whole sum.
-    pub(crate) fn sliced_logits(&self, lm_head: &CudaLinear) -> Result<()> {
-        let at = &self.step.at;
-        let args = lm_head.sliced_args(self.step.wanted, at.x, at.logits)?;
+    /// Multiplies x by a matrix without LoRA. One slice is the whole sum.
+    pub(super) fn multiply_in_one_slice(
+        &self,
+        linear: &CudaLinear,
+        rows: usize,
+        y: u64,
+    ) -> Result<()> {
+        let args = linear.sliced_args(rows, self.step.at.x, y)?;
         SlicedMatmul { args }.launch(self.gpu, 1)
     }
 
@@ -97,6 +103,7 @@ impl CudaPass<'_> {
         next_norm: &Buffer<f32>,
     ) -> Result<Input> {
         let at = &self.step.at;
+        self.norm_if_missing(input, &layer.input_norm)?;
         let qkv = self.multiply(layer, QKV, input)?;
         LinearOutput {
             input: qkv,
@@ -107,6 +114,7 @@ impl CudaPass<'_> {
         self.mix_tokens(layer, attn_output)?;
         let input = self.project_and_add(layer, OUT, &layer.post_norm)?;
 
+        self.norm_if_missing(input, &layer.post_norm)?;
         let gate_up = self.multiply(layer, GATE_UP, input)?;
         let pairs = self
             .adapter
@@ -119,10 +127,34 @@ impl CudaPass<'_> {
             x: at.x,
         }
         .launch(self.gpu, self.config.activation)?;
-        self.project_and_add(layer, DOWN, next_norm)
+        let mut input = self.project_and_add(layer, DOWN, next_norm)?;
+
+        if layer.has_per_layer_input() {
+            input = self.sliced_per_layer_input(layer, next_norm)?;
+        }
+        if layer.scalar.is_some() {
+            self.apply_scalar(layer, at.h, 0)?;
+            input = Input::Missing;
+        }
+        Ok(input)
     }
 
-    /// Adds a projection of x to the residual stream, and writes the next matmul's input.
+    fn sliced_per_layer_input(&self, layer: &CudaLayer, next_norm: &Buffer<f32>) -> Result<Input> {
+        let input_of = |which: usize| {
+            self.matmul_input(self.step.rows, layer.linears[which].in_features, (0, 0))
+        };
+        self.round_post_mlp_residual(input_of(PER_LAYER_GATE))?;
+        LinearOutput {
+            input: self.multiply(layer, PER_LAYER_GATE, Input::Complete)?,
+            y: self.step.at.per_layer_gate,
+        }
+        .launch(self.gpu)?;
+        self.gate_per_layer_input(layer, input_of(PER_LAYER_PROJECTION))?;
+        self.project_and_add(layer, PER_LAYER_PROJECTION, next_norm)
+    }
+
+    /// Adds a projection of x to the residual stream. Unless a norm comes between the two, the same kernel
+    /// writes the next matmul's input.
     fn project_and_add(
         &self,
         layer: &CudaLayer,
@@ -145,11 +177,13 @@ impl CudaPass<'_> {
 
         LinearOutput { input, y }.launch(self.gpu)?;
         self.add_normed(norm, [y, at.h, at.h])?;
-        self.complete_norm(next_norm)?;
-        Ok(Input::Complete)
+        Ok(Input::Missing)
     }
 
-    fn complete_norm(&self, weight: &Buffer<f32>) -> Result<()> {
+    fn norm_if_missing(&self, input: Input, weight: &Buffer<f32>) -> Result<()> {
+        if input != Input::Missing {
+            return Ok(());
+        }
         let out = self.matmul_input(self.step.rows, weight.len(), (0, 0));
         self.norm((self.step.at.h, 0), weight, out)
     }
@@ -170,7 +204,7 @@ impl CudaPass<'_> {
             y: args.y,
             lora_b: bf16_at(args.w, linear.in_features),
             squares: match input {
-                Input::Complete => 0,
+                Input::Complete | Input::Missing => 0,
                 Input::WithoutRstd => at.squares,
             },
             slices: slices as i32,

@@ -20,11 +20,13 @@ use crate::cuda::{
     passes::vocabulary::ScoredTargets,
     passes::workspace::{Addresses, Step},
     weights::{
-        DOWN, FUSED_MODULES, OUT, ROW_ALIGNMENT, lora_columns, matmul_columns, mixer_columns,
+        DOWN, FUSED_MODULES, MATMULS, OUT, ROW_ALIGNMENT, lora_columns, matmul_columns,
+        mixer_columns,
     },
 };
 use crate::{
     adapter::Adapter,
+    attention::KvSharing,
     cuda::memory::gpu_weight_bytes,
     cuda::passes::mixers::recurrent::{RecurrentRows, RecurrentWidths},
     cuda::passes::mixers::recurrent_backward::RecurrentGradients,
@@ -51,9 +53,10 @@ pub(crate) struct CudaActivations {
     /// and are recomputed in the backward pass.
     pub(crate) layers: Vec<Activations>,
     pub(crate) first_saved_layer: usize,
+    kv_sharing: Vec<KvSharing>,
     pub(crate) work: SharedBuffers,
     pub(crate) dropout: Option<CudaDropout>,
-    _memory: Lease,
+    memory: Lease,
 }
 
 /// The log-probs that were last computed from a pass.
@@ -74,6 +77,16 @@ impl Arena {
         at
     }
 
+    fn take_slots<T>(&mut self, count: usize, n: usize) -> Slots {
+        let slots = Slots {
+            start: self.0,
+            stride: Self::measure(|arena| arena.take::<T>(n)),
+            count,
+        };
+        self.take::<u8>(slots.bytes());
+        slots
+    }
+
     /// Returns the number of bytes that `lay_out` allocates.
     pub(crate) fn measure<T>(lay_out: impl FnOnce(&mut Self) -> T) -> usize {
         let mut arena = Self(0);
@@ -82,12 +95,32 @@ impl Arena {
     }
 }
 
+/// Consecutive buffers of equal size.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Slots {
+    start: u64,
+    stride: usize,
+    count: usize,
+}
+
+impl Slots {
+    pub(crate) fn at(&self, index: usize) -> u64 {
+        self.start + (index * self.stride) as u64
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.count * self.stride
+    }
+}
+
+/// The largest sizes of any layer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Widths {
     pub(crate) hidden: usize,
     pub(crate) intermediate: usize,
     pub(crate) heads: Heads,
-    /// The output width of the fused QKV projection. `attn_width` is the width of the attention output.
+    /// The output width of the fused QKV projection, whose buffers also hold the gate of a per-layer
+    /// embedding. `attn_width` is the width of the attention output.
     pub(crate) qkv: usize,
     attn_width: usize,
     pub(crate) recurrent: RecurrentWidths,
@@ -96,9 +129,14 @@ pub(crate) struct Widths {
     /// Whether attention has an output gate. The backward pass then also needs the ungated output.
     gated: bool,
     output_norms: bool,
-    /// For each of a layer's four matmuls, the number of extra input columns that hold the LoRA
+    /// The width of a per-layer embedding, and that of a token's embeddings for all layers.
+    per_layer: usize,
+    pub(crate) per_layer_row: usize,
+    /// The number of layers whose keys and values other layers attend to.
+    kv_sources: usize,
+    /// For each of a layer's matmuls, the number of extra input columns that hold the LoRA
     /// down-projection x Aᵀ.
-    lora_cols: [usize; 4],
+    lora_cols: [usize; MATMULS],
 }
 
 impl Widths {
@@ -106,16 +144,24 @@ impl Widths {
         let [qkv, attn_width] = mixer_columns(config);
         Self {
             hidden: config.hidden_size,
-            intermediate: config.intermediate_size,
+            intermediate: config.max_intermediate_size(),
             heads: config.shape_of_heads(),
-            qkv,
+            qkv: qkv.max(config.per_layer_input_size),
             attn_width,
             recurrent: RecurrentWidths::new(config),
-            saves_qkv: config.qk_norm || config.recurrent.is_some(),
+            saves_qkv: config.qk_norm || config.value_norm || config.recurrent.is_some(),
             gated: config.attention_gate,
             output_norms: config.post_norms,
-            lora_cols: lora_columns(lora),
+            per_layer: config.per_layer_input_size,
+            per_layer_row: config.per_layer_input_row(),
+            kv_sources: config.kv_sources().len(),
+            // The first layer has every module.
+            lora_cols: lora_columns(lora, config, 0),
         }
+    }
+
+    pub(crate) fn has_output_norms(&self) -> bool {
+        self.output_norms || self.per_layer > 0
     }
 
     /// The largest number of LoRA columns in any matmul.
@@ -125,7 +171,10 @@ impl Widths {
 
     /// The width of the widest matmul input, without its LoRA columns.
     pub(crate) fn widest(&self) -> usize {
-        self.hidden.max(self.intermediate).max(self.attn_width)
+        self.hidden
+            .max(self.intermediate)
+            .max(self.attn_width)
+            .max(self.per_layer)
     }
 }
 
@@ -137,7 +186,7 @@ pub(crate) struct Activations {
     /// The output of the QKV projection, if the backward pass needs it.
     pub(crate) qkv: Option<u64>,
     pub(crate) q: u64,
-    pub(crate) kv: u64,
+    kv: u64,
     pub(crate) lse: u64,
     pub(crate) attn_output: u64,
     /// `attn_output` before the output gate.
@@ -146,8 +195,10 @@ pub(crate) struct Activations {
     /// The LoRA columns of `down_proj`'s input. Saving these few values spares the backward pass
     /// a second read of `gate_up`.
     pub(crate) down_lora: u64,
-    /// The outputs of attention and the MLP before their output norms.
-    pub(crate) results: [u64; 2],
+    /// The outputs of attention, the MLP and the per-layer embedding before their output norms.
+    pub(crate) results: [u64; 3],
+    post_mlp_residual: u64,
+    per_layer_gate: u64,
 }
 
 impl Activations {
@@ -158,6 +209,8 @@ impl Activations {
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
         let attn_width = rows * (widths.attn_width + widths.lora_cols[OUT]);
         let attn_output = arena.take::<bf16>(attn_width);
+        let normed = usize::from(widths.output_norms) * rows * widths.hidden;
+        let with_per_layer = usize::from(widths.per_layer > 0) * rows * widths.hidden;
         Self {
             post_attn_residual: arena.take::<f32>(rows * widths.hidden),
             qkv: (widths.saves_qkv).then(|| arena.take::<f32>(rows * widths.qkv)),
@@ -172,11 +225,9 @@ impl Activations {
             },
             gate_up: arena.take::<bf16>(rows * 2 * widths.intermediate),
             down_lora: arena.take::<bf16>(rows * widths.lora_cols[DOWN]),
-            results: if widths.output_norms {
-                [(); 2].map(|()| arena.take::<f32>(rows * widths.hidden))
-            } else {
-                [0; 2]
-            },
+            results: [normed, normed, with_per_layer].map(|len| arena.take::<f32>(len)),
+            post_mlp_residual: arena.take::<f32>(with_per_layer),
+            per_layer_gate: arena.take::<f32>(rows * widths.per_layer),
         }
     }
 }
@@ -187,11 +238,16 @@ pub(crate) struct SharedBuffers {
     /// The address and size of the memory that must be zeroed first, which holds the KV pages and
     /// the tile counters.
     zeroed: (u64, usize),
-    pages: u64,
+    /// Each layer whose keys and values are shared keeps its own pages. All others use the last ones.
+    pages: Slots,
     counters: u64,
+    /// These layers also keep their keys and values by row, for the backward pass of their readers.
+    shared_kv: Slots,
+    per_layer_inputs: u64,
     pub(crate) x: u64,
     qkv: u64,
     lora_partials: u64,
+    per_layer_projection: u64,
 
     recurrent: RecurrentRows,
     pub(crate) backward: BackwardBuffers,
@@ -213,6 +269,8 @@ pub(crate) struct BackwardBuffers {
     /// The gradients of queries, keys and values for each query head, in bf16.
     pub(crate) heads: [u64; 3],
     pub(crate) lse_delta: u64,
+    /// The gradients of shared keys and values in f32, summed over their readers.
+    pub(crate) shared_kv: Slots,
     /// The gradient of the QKV projection's output.
     pub(crate) qkv: u64,
     pub(crate) recurrent: RecurrentGradients,
@@ -229,17 +287,23 @@ impl SharedBuffers {
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
         let widest = widths.widest() + widths.max_lora_cols();
         let start = arena.0;
-        let pages = arena.take::<bf16>(pages * 2 * PAGE * k);
+        let pages = arena.take_slots::<bf16>(widths.kv_sources + 1, pages * 2 * PAGE * k);
         let counters = arena.take::<u32>(rows.div_ceil(BLOCK_ROWS));
+        let zeroed = (start, (arena.0 - start) as usize);
+        let shared_kv = arena.take_slots::<bf16>(widths.kv_sources, rows * 2 * k);
+        let per_layer_inputs = arena.take::<bf16>(rows * widths.per_layer_row);
         let scratch_start = arena.0;
         Self {
-            zeroed: (start, (arena.0 - start) as usize),
+            zeroed,
+            shared_kv,
+            per_layer_inputs,
             pages,
             counters,
             x: arena.take::<bf16>(rows * widest),
             qkv: arena.take::<f32>(rows * widths.qkv),
             lora_partials: arena
                 .take::<f32>(widest.div_ceil(BLOCK_COLUMNS) * rows * widths.max_lora_cols()),
+            per_layer_projection: arena.take::<f32>(rows * widths.per_layer_row),
 
             recurrent: RecurrentRows {
                 convolved: arena.take::<f32>(rows * widths.recurrent.convolved),
@@ -252,6 +316,7 @@ impl SharedBuffers {
                 masked_x: arena.take::<bf16>(rows * widest.max(MAX_FUSED_MODULES * widths.hidden)),
                 heads: [(); 3].map(|()| arena.take::<bf16>(rows * q)),
                 lse_delta: arena.take::<f32>(2 * rows * queries),
+                shared_kv: arena.take_slots::<f32>(widths.kv_sources, rows * 2 * k),
                 qkv: arena.take::<bf16>(rows * widths.qkv),
                 recurrent: RecurrentGradients::new(arena, &widths.recurrent, rows, sequences),
             },
@@ -281,6 +346,15 @@ impl Lease {
             memory: Some(memory),
             home: Arc::clone(home),
         })
+    }
+
+    /// Copies `words` from the host to an address within this memory.
+    fn write(&mut self, at: u64, words: &[i32]) -> Result<()> {
+        let offset = (at - address(&self.memory)) as usize;
+        match &mut self.memory {
+            Some(memory) => memory.write(offset, bytemuck::cast_slice(words)),
+            None => Ok(()),
+        }
     }
 }
 
@@ -317,7 +391,9 @@ impl CudaModel {
             arena.take::<f32>(sequences.div_ceil(8) * state);
         });
         let lora_weights = (0..config.layers).flat_map(|layer| {
-            let matmuls = widths.lora_cols.iter().zip(FUSED_MODULES);
+            let matmuls = lora_columns(lora, config, layer)
+                .into_iter()
+                .zip(FUSED_MODULES);
             matmuls.map(move |(lora_cols, modules)| {
                 let b = lora_cols.next_multiple_of(ROW_ALIGNMENT)
                     * matmul_columns(config, layer, modules);
@@ -374,8 +450,12 @@ impl CudaModel {
         }
         saved.plan.step.at.rope = state.work.rope_tables(self, saved.plan.longest)?;
         let weights = &state.weights;
+        if let Some(per_layer) = &weights.per_layer {
+            let words = per_layer.look_up(&rows.tokens, rows.len());
+            saved.memory.write(saved.work.per_layer_inputs, &words)?;
+        }
         let mut pass = self.pass(&saved, on_gpu.as_deref(), &mut state.matmuls);
-        pass.embed(&weights.embedding)?;
+        pass.embed(weights)?;
         for (index, layer) in weights.layers.iter().enumerate() {
             pass.step = saved.step(index);
             pass.layer(layer)?;
@@ -394,7 +474,6 @@ impl CudaModel {
         CudaPass {
             gpu: &self.gpu,
             config: &self.config,
-            pages: [saved.work.pages, 0],
             adapter,
             step: saved.step(0),
             attended: saved.plan.attended,
@@ -447,9 +526,12 @@ impl CudaModel {
             stream,
             layers: all,
             first_saved_layer,
+            kv_sharing: (0..layers)
+                .map(|layer| KvSharing::new(&self.config, layer))
+                .collect(),
             work,
             dropout: None,
-            _memory: memory,
+            memory,
         })
     }
 }
@@ -458,6 +540,7 @@ impl CudaActivations {
     /// Returns the launch parameters for layer `index`.
     pub(crate) fn step(&self, index: usize) -> Step {
         let (step, own, work) = (self.plan.step, &self.layers[index], &self.work);
+        let source = self.kv_sharing[index].index();
         Step {
             at: Addresses {
                 h: self.stream[index],
@@ -469,11 +552,16 @@ impl CudaActivations {
                 recurrent: work.recurrent,
                 qkv: own.qkv.unwrap_or(work.qkv),
                 q: own.q,
-                kv: own.kv,
+                pages: work.pages.at(source.unwrap_or(work.shared_kv.count)),
+                kv: source.map_or(own.kv, |source| work.shared_kv.at(source)),
                 lse: own.lse,
                 gate_up: own.gate_up,
                 down_lora: if self.requires_grad { own.down_lora } else { 0 },
                 results: own.results,
+                post_mlp_residual: own.post_mlp_residual,
+                per_layer_inputs: work.per_layer_inputs,
+                per_layer_projection: work.per_layer_projection,
+                per_layer_gate: own.per_layer_gate,
                 lora_partials: work.lora_partials,
                 counters: work.counters,
                 ..step.at

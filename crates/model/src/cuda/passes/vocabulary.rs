@@ -15,6 +15,7 @@ use crate::cuda::{
     ops::{
         bf16_at,
         logprobs::{TokenLogprobs, TokenLogprobsBackward},
+        softcap::SoftcapBackward,
     },
     passes::forward::CudaPass,
     passes::token_sampling::mask_logits,
@@ -53,6 +54,8 @@ pub(crate) struct LogitBuffers {
     pub(crate) logits: u64,
     /// Gradients with respect to the logits, bf16, `[targets, gradient_stride]`.
     pub(crate) gradients: u64,
+    /// The derivatives of softcapping in the same layout, or 0 if they aren't needed.
+    slopes: u64,
 }
 
 impl LogitBuffers {
@@ -61,6 +64,10 @@ impl LogitBuffers {
             x: arena.take::<bf16>(rows * config.hidden_size),
             logits: arena.take::<f32>(rows * config.vocab_size),
             gradients: arena.take::<bf16>(rows * gradient_stride(config.vocab_size)),
+            slopes: match config.logit_softcap {
+                Some(_) => arena.take::<bf16>(rows * gradient_stride(config.vocab_size)),
+                None => 0,
+            },
         }
     }
 
@@ -157,14 +164,7 @@ impl LmHead<'_> {
         let rows = pass.matmul_input(chunk.len(), pass.config.hidden_size, (0, 0));
         let input = (self.hidden_states, targets.inputs.at(chunk.start));
         pass.norm(input, &self.weights.norm, rows)?;
-        let operands = [self.at.x, 0, self.at.logits];
-        pass.matmul(
-            self.weights.output(),
-            chunk.len(),
-            0,
-            operands,
-            OutputMode::F32,
-        )?;
+        pass.logits(self.weights, chunk.len(), self.at.logits, self.at.slopes)?;
 
         if targets.allowed.is_empty() {
             return Ok(());
@@ -209,6 +209,15 @@ impl LmHead<'_> {
         hidden_grads: &Buffer<f32>,
     ) -> Result<()> {
         let output = self.weights.output();
+        if self.at.slopes != 0 {
+            SoftcapBackward {
+                d_logits: self.at.gradients,
+                slopes: self.at.slopes,
+                vocab_size: output.out_features as i32,
+                stride: gradient_stride(output.out_features) as i32,
+            }
+            .launch(self.pass.gpu, chunk.len())?;
+        }
         let own = hidden_grads.at(chunk.start * output.in_features);
         lm_head_backward(&mut self.pass, output, chunk.len(), self.at.gradients, own)
     }
@@ -245,7 +254,10 @@ impl CudaModel {
         targets: &'a SortedTargets<'a>,
         chunk_rows: usize,
     ) -> Result<LmHead<'a>> {
-        let at = self.logit_buffers(state, &saved.work, targets.order.len().min(chunk_rows))?;
+        let mut at = self.logit_buffers(state, &saved.work, targets.order.len().min(chunk_rows))?;
+        if !saved.requires_grad {
+            at.slopes = 0;
+        }
         let mut pass = self.pass(saved, None, &mut state.matmuls);
         pass.step.at.x = at.x;
         Ok(LmHead {

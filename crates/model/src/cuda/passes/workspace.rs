@@ -29,7 +29,7 @@ use crate::{
     },
     rotary::CosSin,
 };
-use tina_model_files::{ModelError, Result};
+use tina_model_files::{ModelError, Result, config::MAX_ROPE_VARIANTS};
 
 /// The buffers of sampling passes. They are allocated once and reused by later passes.
 #[derive(Debug, Default)]
@@ -39,10 +39,13 @@ pub(crate) struct Workspace {
     inputs: Option<Inputs>,
     /// The token masks of constrained decoding, which are uploaded while a queued pass runs.
     masks: Option<Inputs>,
+    /// The per-layer embeddings, which start as the rows of their table, and the projection that is added
+    /// to these. Both are `[rows, layers, per_layer_input_size]`.
+    per_layer_inputs: Option<Inputs>,
+    per_layer_projection: Option<Buffer<f32>>,
     /// The last pass. Its inputs and logits are intact for as long as this is kept.
     last: Option<Arc<Step>>,
-    /// The RoPE cosines and sines by position, `[tables, positions, rotary_dim / 2, 2]`. The key
-    /// tables of all RoPE configurations come first, followed by the query tables if these differ.
+    /// The RoPE cosines and sines of all tables, each `[positions, rotary_dim / 2, 2]`.
     rope: Option<Buffer<f32>>,
     rope_at: RopeTables,
     /// The residual stream, `[rows, hidden]`.
@@ -120,10 +123,13 @@ pub(crate) struct Addresses {
     pub(crate) tables: u64,
     pub(crate) wanted: u64,
     pub(crate) rope: RopeTables,
-    /// The residual stream before a layer. The next two fields are the residual stream after
-    /// attention and after the whole layer.
+    /// The first KV page. In training, it is that of the current layer.
+    pub(crate) pages: u64,
+    /// The residual stream before a layer. The next fields are the residual stream after attention,
+    /// after the MLP if a per-layer embedding follows, and after the whole layer.
     pub(crate) h: u64,
     pub(crate) post_attn_residual: u64,
+    pub(crate) post_mlp_residual: u64,
     pub(crate) next: u64,
     pub(crate) x: u64,
     /// The attention output after the output gate. `ungated` is the output before it, and may be
@@ -137,8 +143,13 @@ pub(crate) struct Addresses {
     pub(crate) gate_up: u64,
     /// Where the LoRA columns of `down_proj`'s input are saved, or 0 without a backward pass.
     pub(crate) down_lora: u64,
-    /// The outputs of attention and the MLP before their output norms.
-    pub(crate) results: [u64; 2],
+    /// The outputs of attention, the MLP and the per-layer embedding before their output norms.
+    pub(crate) results: [u64; 3],
+    /// See [`Workspace::per_layer_inputs`].
+    pub(crate) per_layer_inputs: u64,
+    pub(crate) per_layer_projection: u64,
+    /// The gate of the current layer's embedding before GELU, in f32.
+    pub(crate) per_layer_gate: u64,
     pub(crate) lora_partials: u64,
     pub(crate) counters: u64,
     pub(crate) slices: u64,
@@ -158,22 +169,22 @@ pub(crate) struct Addresses {
 /// The GPU addresses of the RoPE cosine and sine tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct RopeTables {
-    /// The key table and the query table of the first RoPE configuration.
-    first: [u64; 2],
-    /// The byte offset from one RoPE configuration's table to the next.
-    stride: u64,
+    variants: [RopeTable; MAX_ROPE_VARIANTS],
     positions: usize,
+}
+
+/// The tables of one RoPE configuration. Those of keys and queries are mostly the same one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct RopeTable {
+    pub(crate) keys: u64,
+    pub(crate) queries: u64,
     /// The number of rotated pairs in a head.
     pub(crate) rotary_pairs: usize,
 }
 
 impl RopeTables {
-    pub(crate) fn keys(&self, rotation: usize) -> u64 {
-        self.first[0] + rotation as u64 * self.stride
-    }
-
-    pub(crate) fn queries(&self, rotation: usize) -> u64 {
-        self.first[1] + rotation as u64 * self.stride
+    pub(crate) fn of(&self, rotation: usize) -> RopeTable {
+        self.variants[rotation]
     }
 }
 
@@ -224,16 +235,11 @@ fn row_positions(spans: &[Span<'_>]) -> Vec<i32> {
 }
 
 /// Appends each sequence's page table, padded to `table` entries.
-fn append_page_tables(spans: &[Span<'_>], table: usize, layers: usize, inputs: &mut Vec<i32>) {
+fn append_page_tables(spans: &[Span<'_>], table: usize, inputs: &mut Vec<i32>) {
     inputs.reserve_exact(spans.len() * table);
     for span in spans {
         let end = inputs.len() + table;
-        // An overflow check would keep this loop from being vectorized.
-        let ids = span
-            .table
-            .iter()
-            .map(|page| page.wrapping_mul(layers as u32) as i32);
-        inputs.extend(ids);
+        inputs.extend(span.table.iter().map(|page| *page as i32));
         inputs.resize(end, 0);
     }
 }
@@ -323,7 +329,7 @@ impl Workspace {
         let sequence_count = sequences.len() / SEQUENCE_WORDS;
         let starts = [tiles, sequences, sampling_params, ids, which].map(&mut add);
         let tables_start = inputs.len();
-        append_page_tables(spans, table, pages.layers, &mut inputs);
+        append_page_tables(spans, table, &mut inputs);
         let inputs_at = inputs::upload(gpu, &mut self.inputs, inputs, tables_start)?;
         let address_of = |start: usize| inputs_at + (start * size_of::<i32>()) as u64;
         let [tiles, sequences, requests, tokens, which] = starts.map(address_of);
@@ -345,6 +351,7 @@ impl Workspace {
                 tokens,
                 tables,
                 wanted: which,
+                pages: pages.start(),
                 rope: self.rope_tables(model, longest(spans))?,
                 ..at
             },
@@ -352,6 +359,12 @@ impl Workspace {
         };
         self.last = Some(Arc::new(step));
         Ok(step)
+    }
+
+    /// Starts uploading the rows of the per-layer table, and returns their address.
+    pub(crate) fn upload_per_layer(&mut self, gpu: &Gpu, words: Vec<i32>) -> Result<u64> {
+        let len = words.len();
+        inputs::upload(gpu, &mut self.per_layer_inputs, words, len)
     }
 
     /// Masks the last pass's logits from row `first` on and samples again, if any row uses constrained
@@ -416,15 +429,22 @@ impl Workspace {
         } else {
             0
         };
-        let results = if config.post_norms { hidden } else { 0 };
+        let results = if widths.has_output_norms() { hidden } else { 0 };
+        let qkv = resize_buffer(gpu, &mut self.qkv, rows * widths.qkv)?;
         Ok(Addresses {
             h,
             post_attn_residual: h,
+            post_mlp_residual: h,
             next: h,
             x,
             attn_output: x,
             ungated: x,
-            qkv: resize_buffer(gpu, &mut self.qkv, rows * widths.qkv)?,
+            qkv,
+            per_layer_gate: qkv,
+            per_layer_projection: match widths.per_layer_row {
+                0 => 0,
+                row => resize_buffer(gpu, &mut self.per_layer_projection, rows * row)?,
+            },
             recurrent: RecurrentRows {
                 convolved: resize_buffer(gpu, &mut self.convolved, rows * recurrent.convolved)?,
                 results: resize_buffer(gpu, &mut self.head_results, rows * recurrent.results)?,
@@ -433,7 +453,7 @@ impl Workspace {
             split_outputs: resize_buffer(gpu, &mut self.split_outputs, parts * q)?,
             split_softmax: resize_buffer(gpu, &mut self.split_softmax, parts * config.heads * 2)?,
             gate_up: resize_buffer(gpu, &mut self.gate_up, rows * 2 * widths.intermediate)?,
-            results: [resize_buffer(gpu, &mut self.result, rows * results)?; 2],
+            results: [resize_buffer(gpu, &mut self.result, rows * results)?; 3],
             lora_partials: resize_buffer(
                 gpu,
                 &mut self.lora_partials,
@@ -455,23 +475,28 @@ impl Workspace {
         }
         let positions: Vec<u32> = (0..longest.next_power_of_two() as u32).collect();
         let rope = model.rotary.angles(&positions);
-        let queries = rope.iter().filter_map(|rope| rope.queries.as_ref());
-        let tables: Vec<&CosSin> = rope.iter().map(|t| &t.keys).chain(queries).collect();
-        let values = tables.iter().flat_map(|table| {
+        let mut values = Vec::new();
+        let mut append = |table: &CosSin| {
+            let start = values.len();
             let both = table.cos.iter().zip(&table.sin);
-            both.flat_map(|(cos, sin)| [*cos, *sin])
-        });
-        let values: Vec<f32> = values.collect();
-        let stride = values.len() / tables.len();
-        let buffer = Buffer::from_slice(&model.gpu, &values)?;
-        // Query tables follow the key tables. If there are none, queries use the key tables.
-        let first_query_table = tables.len() - rope.len();
-        self.rope_at = RopeTables {
-            first: [buffer.at(0), buffer.at(first_query_table * stride)],
-            stride: (stride * size_of::<f32>()) as u64,
-            positions: positions.len(),
-            rotary_pairs: stride / 2 / positions.len(),
+            values.extend(both.flat_map(|(cos, sin)| [*cos, *sin]));
+            start
         };
+        let mut starts = Vec::new();
+        for angles in &rope {
+            let keys = append(&angles.keys);
+            starts.push([keys, angles.queries.as_ref().map_or(keys, &mut append)]);
+        }
+
+        let buffer = Buffer::from_slice(&model.gpu, &values)?;
+        self.rope_at.positions = positions.len();
+        for (index, [keys, queries]) in starts.into_iter().enumerate() {
+            self.rope_at.variants[index] = RopeTable {
+                keys: buffer.at(keys),
+                queries: buffer.at(queries),
+                rotary_pairs: rope[index].keys.cos.len() / positions.len(),
+            };
+        }
         self.rope = Some(buffer);
         Ok(self.rope_at)
     }

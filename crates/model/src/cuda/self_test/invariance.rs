@@ -11,7 +11,10 @@ use crate::{
             matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
         },
         passes::workspace::padded,
-        weights::{FUSED_MODULES, GATE_UP, QKV, ROW_ALIGNMENT, matmul_columns},
+        weights::{
+            GATE_UP, PER_LAYER_GATE, PER_LAYER_PROJECTION, QKV, ROW_ALIGNMENT, fused_modules,
+            matmul_columns,
+        },
     },
     vectors::signed_values,
 };
@@ -42,17 +45,28 @@ pub(super) fn cublaslt_is_batch_invariant(gpu: &Gpu, config: &ModelConfig) -> Re
 fn sampling_shapes(config: &ModelConfig) -> Vec<MatmulShape> {
     let lm_head = one_row(config.hidden_size, 0, config.vocab_size, OutputMode::F32);
     let mut shapes = vec![lm_head];
+    if config.per_layer_input_size > 0 {
+        shapes.push(one_row(
+            config.hidden_size,
+            0,
+            config.per_layer_input_row(),
+            OutputMode::F32,
+        ));
+    }
     for layer in 0..config.layers {
-        for (which, modules) in FUSED_MODULES.into_iter().enumerate() {
+        for (which, modules) in fused_modules(config).iter().enumerate() {
             let inputs = config.widths(layer, modules[0]).0;
             let outputs = matmul_columns(config, layer, modules);
             let out = match which {
                 GATE_UP => OutputMode::Bf16,
-                QKV => OutputMode::F32,
+                QKV | PER_LAYER_GATE | PER_LAYER_PROJECTION => OutputMode::F32,
                 _ if config.post_norms => OutputMode::F32,
                 _ => OutputMode::AccumulateF32,
             };
-            for lora_cols in [0, RANK * modules.len()] {
+            let present = modules
+                .iter()
+                .filter(|module| config.has_module(layer, **module));
+            for lora_cols in [0, RANK * present.count()] {
                 let shape = one_row(inputs, lora_cols, outputs, out);
                 if !shapes.contains(&shape) {
                     shapes.push(shape);

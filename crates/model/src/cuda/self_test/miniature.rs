@@ -1,10 +1,10 @@
-//! A random model of two layers that needs the same kernels as a real model.
+//! A random model of two or four layers that needs the same kernels as a real model.
 
 use candle_core::Tensor;
 use half::bf16;
 use tina_model_files::{
     LoraModule, ModelConfig, Result,
-    config::{Multipliers, Recurrent, SlidingWindow},
+    config::{Multipliers, Recurrent, SharedKv, SlidingWindow},
     gguf::quantize_blocks,
     tensors::cpu_tensor,
     weights::{
@@ -34,6 +34,8 @@ const MAX_WINDOW: usize = 24;
 /// A delta net's decays and step sizes get weights this many times as large as usual. Their share of
 /// the gradient would otherwise be within the tolerance.
 const GATE_GAIN: f32 = 4.0;
+/// Random logits are small, so only a low cap changes them.
+const MAX_SOFTCAP: f32 = 3.0;
 const POSITIONS: usize = 512;
 const RANK: usize = 16;
 const EMBEDDING: &str = "model.embed_tokens.weight";
@@ -65,6 +67,7 @@ impl Miniature {
         Self::random(ModelConfig {
             vocab_size: real.vocab_size.min(LARGE_VOCABULARY),
             hidden_size: real.hidden_size.min(NARROW_WIDTH),
+            per_layer_input_size: real.per_layer_input_size.min(NARROW_WIDTH),
             ..shrunk(real)
         })
     }
@@ -147,7 +150,7 @@ impl Weights for Miniature {
 }
 
 /// A recurrent layer comes second, because the gradient of the first layer's input is never needed,
-/// and errors in it wouldn't show.
+/// and errors in it wouldn't show. If layers share keys and values, each of the first two gets a reader.
 fn shrunk(real: &ModelConfig) -> ModelConfig {
     let kv_heads = real.kv_heads.min(MAX_KV_HEADS);
     let recurrent = real.recurrent.as_ref().map(|real| Recurrent {
@@ -155,16 +158,24 @@ fn shrunk(real: &ModelConfig) -> ModelConfig {
         conv_kernel_size: real.conv_kernel_size,
         heads: real.heads.map(shrunk_delta_heads),
     });
+    let shared_kv = real.shared_kv.map(|real| SharedKv {
+        first_layer: 2,
+        intermediate_size: real.intermediate_size.min(MAX_WIDTH),
+    });
+    let layers = if shared_kv.is_some() { 4 } else { 2 };
     let window = real.window.as_ref().map(|real| SlidingWindow {
-        layers: vec![0],
+        layers: (0..layers).step_by(2).collect(),
         tokens: real.tokens.min(MAX_WINDOW),
-        rope_theta: real.rope_theta,
+        ..real.clone()
     });
     ModelConfig {
         vocab_size: real.vocab_size.min(MAX_VOCABULARY),
         hidden_size: real.hidden_size.min(MAX_WIDTH),
         intermediate_size: real.intermediate_size.min(MAX_WIDTH),
-        layers: 2,
+        layers,
+        shared_kv,
+        per_layer_input_size: real.per_layer_input_size.min(MAX_WIDTH),
+        logit_softcap: real.logit_softcap.map(|cap| cap.min(MAX_SOFTCAP)),
         heads: kv_heads * (real.heads / real.kv_heads),
         kv_heads,
         max_positions: real.max_positions.max(POSITIONS),

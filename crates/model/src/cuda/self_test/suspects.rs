@@ -41,6 +41,9 @@ fn parts_of(kernel: &str) -> &'static [Part] {
         &[Part::Sampling]
     } else if is_any(&["embedding", "add_gradients"]) || kernel == "token_logprobs" {
         &[Part::Trunk]
+    } else if is_any(&["per_layer", "round_residual", "scale_residual", "softcap"]) {
+        // These stay in use when attention and the MLP are off, but may then get no gradient to pass on.
+        &[Part::Trunk, Part::Mlp, Part::Mixer]
     } else if is_any(&["dequantize", "quantized_matmul", "sliced_matmul", MATMUL]) {
         &[Part::Trunk, Part::Mlp, Part::Mixer]
     } else if is_any(&["select_top_k", "top_k_logprobs", "sum_squares", "adamw"]) {

@@ -2,7 +2,7 @@
 
 use tina_gpu_emulator::with_gpu;
 
-use super::{super::tests as all, drafts, grammar, memory, recurrent, swap, turns};
+use super::{super::tests as all, drafts, grammar, memory, recurrent, shared_kv, swap, turns};
 
 macro_rules! on_gpu {
     ($($file:ident::$test:ident)*) => {$(
@@ -27,6 +27,7 @@ macro_rules! slow_on_gpu {
 slow_on_gpu! {
     slow_drafts_change_no_bit_of_a_recurrent_model = recurrent::drafts_change_no_bit
     slow_a_recurrent_model_computes_only_the_new_tokens_of_a_turn = recurrent::a_turn_computes_only_its_new_tokens
+    slow_drafts_change_no_bit_with_shared_keys = shared_kv::drafts_change_no_bit
     slow_completions_are_the_same_whenever_prompts_come_long_or_short =
         all::completions_are_the_same_whenever_prompts_come_long_or_short
     slow_drafts_change_no_token_and_no_log_prob =
@@ -53,6 +54,7 @@ on_gpu! {
     grammar::a_completion_is_one_of_the_choices_and_their_probabilities_add_up_to_1
     memory::one_sequence_goes_on_whatever_it_takes
     memory::slots_grow_while_all_are_in_use_and_shrink_when_memory_is_tight
+    shared_kv::cached_turns_and_queued_passes_change_no_bit
     swap::caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile
     swap::what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter
     swap::exact_samples_end_under_their_version_and_a_new_adapter_waits_for_them

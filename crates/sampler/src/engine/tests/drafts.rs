@@ -81,7 +81,11 @@ pub(super) fn compare_with_and_without_drafts(decoder: &Arc<Decoder>, gpu_seeds:
         cache.pages_held().1 * (1 + cache.state_pages())
     };
     // The emulated GPU is slow.
-    let seeds = if tina_gpu_emulator::has_gpu() { gpu_seeds } else { 150 };
+    let seeds = if tina_gpu_emulator::has_gpu() {
+        gpu_seeds
+    } else {
+        150
+    };
     let (mut drafted, mut accepted, mut passes) = (0, 0, [0, 0]);
     for seed in 0..seeds {
         let plain = EngineOptions {

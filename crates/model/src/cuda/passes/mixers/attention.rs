@@ -12,10 +12,11 @@ use crate::{
             attention_output::{
                 AttentionEpilogue, MergeAttentionRows, MergeAttentionSplits, OutputGate,
             },
+            bf16_at,
             copy::CopyPartialPages,
             decode_attention::{DecodeAttention, SplitPartials},
             flash_attention::{FlashAttention, FlashAttentionArgs},
-            kv_cache::{AttentionShape, KvCache},
+            kv_cache::{AttentionShape, KvCache, MAX_OUTPUT_DIMS},
             linear_input::LinearInput,
             packed_attention::{MAX_PACKED_HEAD_DIM, PackedAttention, PackedAttentionArgs},
             rope::{RopeAndCache, RopeArgs},
@@ -23,7 +24,15 @@ use crate::{
         passes::forward::CudaPass,
         weights::QKV,
     },
+    kernels::attention::PAGE,
 };
+
+/// What `decode_attention` does about the keys and values of its own rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewKeys {
+    Store,
+    AreStored,
+}
 
 impl CudaPass<'_> {
     /// Applies RoPE and attention to the output of the QKV projection, and writes the input of
@@ -34,30 +43,20 @@ impl CudaPass<'_> {
         layer: &CudaLayer,
         out: LinearInput,
     ) -> Result<()> {
-        let config = self.config;
-        let (query_heads, kv_heads, head_dim) = (config.heads, config.kv_heads, config.head_dim);
+        let head_dim = attention.heads.width;
         let (gpu, at, rows) = (self.gpu, &self.step.at, self.step.rows);
-        let cache = KvCache {
-            pages: self.pages[0] + attention.index as u64 * self.pages[1],
-            page_tables: at.tables,
-            positions: at.positions,
-            max_pages: self.step.max_pages as i32,
-            heads: query_heads as i32,
-            kv_heads: kv_heads as i32,
-            window: i32::try_from(attention.window).unwrap_or(i32::MAX),
-        };
+        let cache = self.kv_cache(attention);
         let (gate, prefill_rows) = (self.gate(layer, attention), rows - self.step.decoding);
         let mut rope = self.rope_args(layer, attention);
         if self.is_packed && head_dim <= MAX_PACKED_HEAD_DIM {
             return self.packed_attention(rope, cache, gate, out);
         }
 
-        // A draft token attends to other rows of its pass, so their keys must be stored beforehand.
-        let stored = if self.step.has_drafts {
-            rows
-        } else {
-            prefill_rows
-        };
+        // A draft token attends to other rows of its pass, and the blocks for the parts of a wide head to
+        // the same new key. Such keys must be stored beforehand.
+        let is_reader = attention.kv_sharing.is_reader();
+        let stores_first = !is_reader && (self.step.has_drafts || head_dim > MAX_OUTPUT_DIMS);
+        let stored = if stores_first { rows } else { prefill_rows };
         if stored > 0 {
             rope.rows = stored as i32;
             RopeAndCache {
@@ -69,7 +68,7 @@ impl CudaPass<'_> {
             .launch(gpu, head_dim)?;
         }
         if prefill_rows > 0 {
-            if self.step.page_copies > 0 {
+            if self.step.page_copies > 0 && !is_reader {
                 CopyPartialPages {
                     cache,
                     copies: at.page_copies,
@@ -80,14 +79,42 @@ impl CudaPass<'_> {
             self.prefill_attention(&cache, &gate, out.part(0..prefill_rows))?;
         }
         if prefill_rows < rows {
+            let new_keys = if is_reader || stores_first {
+                NewKeys::AreStored
+            } else {
+                NewKeys::Store
+            };
             self.decode_attention(
                 &rope,
                 cache,
+                new_keys,
                 &gate.skip(prefill_rows),
                 out.part(prefill_rows..rows),
             )?;
         }
         Ok(())
+    }
+
+    /// Describes the pages that a layer attends to. Those of training belong to one layer at a time.
+    fn kv_cache(&self, attention: &Attention) -> KvCache {
+        let (config, at) = (self.config, &self.step.at);
+        let (offset, elements_per_token) = if self.step.is_training() {
+            (0, 2 * attention.heads.key_row())
+        } else {
+            let earlier = config.cached_layers().take(attention.cache_layer);
+            let offset = earlier.map(|layer| 2 * config.heads_of(layer).key_row());
+            (offset.sum(), config.kv_elements_per_token())
+        };
+        KvCache {
+            pages: bf16_at(at.pages, PAGE * offset),
+            page_tables: at.tables,
+            positions: at.positions,
+            max_pages: self.step.max_pages as i32,
+            heads: attention.heads.queries as i32,
+            kv_heads: attention.heads.keys as i32,
+            window: i32::try_from(attention.window).unwrap_or(i32::MAX),
+            page_stride: (PAGE * elements_per_token) as i32,
+        }
     }
 
     /// Computes attention for a training pass, whose keys and values need no pages.
@@ -98,7 +125,7 @@ impl CudaPass<'_> {
         gate: OutputGate,
         out: LinearInput,
     ) -> Result<()> {
-        let (at, head_dim) = (&self.step.at, self.config.head_dim);
+        let (at, head_dim) = (&self.step.at, gate.head_dim as usize);
         let cache = KvCache { pages: 0, ..cache };
         RopeAndCache {
             qkv: at.qkv,
@@ -144,7 +171,7 @@ impl CudaPass<'_> {
         gate: &OutputGate,
         out: LinearInput,
     ) -> Result<()> {
-        let (at, head_dim) = (&self.step.at, self.config.head_dim);
+        let (at, head_dim) = (&self.step.at, gate.head_dim as usize);
         let args = FlashAttentionArgs {
             q: at.q,
             tiles: at.tiles,
@@ -177,10 +204,11 @@ impl CudaPass<'_> {
         &self,
         rope: &RopeArgs,
         mut cache: KvCache,
+        new_keys: NewKeys,
         gate: &OutputGate,
         out: LinearInput,
     ) -> Result<()> {
-        let (at, rows, head_dim) = (&self.step.at, self.step.decoding, self.config.head_dim);
+        let (at, rows, head_dim) = (&self.step.at, self.step.decoding, gate.head_dim as usize);
         let before = self.step.rows - rows;
         cache.positions += (before * size_of::<[i32; 2]>()) as u64;
         let qkv = at.qkv + (before * gate.stride as usize * size_of::<f32>()) as u64;
@@ -200,7 +228,7 @@ impl CudaPass<'_> {
             rope: *rope,
             cache,
             partials,
-            stores_keys: i32::from(!self.step.has_drafts),
+            stores_keys: i32::from(new_keys == NewKeys::Store),
         }
         .launch(self.gpu, shape)?;
 
@@ -228,23 +256,26 @@ impl CudaPass<'_> {
         OutputGate {
             x: if attention.gated { self.step.at.qkv } else { 0 },
             stride: layer.linears[QKV].out_features as i32,
-            head_dim: self.config.head_dim as i32,
+            head_dim: attention.heads.width as i32,
         }
     }
 
     /// Builds the kernel arguments for a layer's QKV bias, QK-norm and RoPE.
     pub(crate) fn rope_args(&self, layer: &CudaLayer, attention: &Attention) -> RopeArgs {
+        let table = self.step.at.rope.of(attention.rotation);
         RopeArgs {
             bias: address(&layer.bias),
             q_norm: address(&layer.q_norm),
             k_norm: address(&layer.k_norm),
-            q_cos_sin: self.step.at.rope.queries(attention.rotation),
-            k_cos_sin: self.step.at.rope.keys(attention.rotation),
+            q_cos_sin: table.queries,
+            k_cos_sin: table.keys,
             kv: self.step.at.kv,
             eps: self.config.rms_eps,
             rows: self.step.rows as i32,
-            rotary_pairs: self.step.at.rope.rotary_pairs as i32,
+            rotary_pairs: table.rotary_pairs as i32,
             gated: i32::from(attention.gated),
+            shares_kv: i32::from(attention.kv_sharing.is_reader()),
+            norms_values: i32::from(self.config.value_norm),
         }
     }
 }

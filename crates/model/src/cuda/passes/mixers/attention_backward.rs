@@ -37,11 +37,11 @@ impl Backward<'_, '_> {
         let BackwardBuffers { dx, lse_delta, .. } = self.at;
         let shape = AttentionShape {
             rows: self.pass.step.rows,
-            head_dim: config.head_dim,
+            head_dim: attention.heads.width,
             attended: self.pass.attended.prefill,
         };
         let heads = config.heads as i32;
-        let in_features = heads * config.head_dim as i32;
+        let in_features = heads * attention.heads.width as i32;
         let stride = in_features + lora_cols as i32;
         if attention.gated {
             AttentionGateBackward {
@@ -61,14 +61,14 @@ impl Backward<'_, '_> {
             lse_delta,
             stride,
             heads,
-            head_dim: config.head_dim as i32,
+            head_dim: attention.heads.width as i32,
             rows: shape.rows as i32,
         }
         .launch(gpu)?;
 
         let args = AttentionBackwardArgs {
             q: own.q,
-            kv: own.kv,
+            kv: self.pass.step.at.kv,
             d_out: dx,
             lse_delta,
             positions: self.pass.step.at.positions,
@@ -97,8 +97,10 @@ impl Backward<'_, '_> {
         let config = self.pass.config;
         let at = &self.pass.step.at;
         let [q, k, v] = self.at.heads;
+        let source = attention.kv_sharing.index();
+        let shared_kv = source.map_or(0, |source| self.at.shared_kv.at(source));
         RopeBackward {
-            gradients: AttentionGradients { q, k, v },
+            gradients: AttentionGradients { q, k, v, shared_kv },
             qkv: at.qkv,
             rope: self.pass.rope_args(layer, attention),
             positions: at.positions,
@@ -106,6 +108,6 @@ impl Backward<'_, '_> {
             heads: config.heads as i32,
             kv_heads: config.kv_heads as i32,
         }
-        .launch(self.pass.gpu, config.head_dim)
+        .launch(self.pass.gpu, attention.heads.width)
     }
 }

@@ -15,11 +15,13 @@
     Module { name: "lora_backward", text: include_str!("lora_backward.ptx") },
     Module { name: "optimizer", text: include_str!("optimizer.ptx") },
     Module { name: "packed_attention", text: include_str!("packed_attention.ptx") },
+    Module { name: "per_layer", text: include_str!("per_layer.ptx") },
     Module { name: "quantized_matmul", text: include_str!("quantized_matmul.ptx") },
     Module { name: "rms_norm", text: include_str!("rms_norm.ptx") },
     Module { name: "rope", text: include_str!("rope.ptx") },
     Module { name: "sampling", text: include_str!("sampling.ptx") },
     Module { name: "short_conv", text: include_str!("short_conv.ptx") },
     Module { name: "sliced_matmul", text: include_str!("sliced_matmul.ptx") },
+    Module { name: "softcap", text: include_str!("softcap.ptx") },
     Module { name: "top_k", text: include_str!("top_k.ptx") },
 ]
