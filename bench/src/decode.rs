@@ -67,7 +67,11 @@ fn warm_up(model: &BenchModel, sampling: &Sampling) -> Sampling {
 
 /// Creates an engine with a freshly initialized LoRA adapter, which is left unmerged as in a
 /// training run.
-pub(crate) fn engine(model: &BenchModel, sampling: &Sampling, has_environment: bool) -> Result<Engine> {
+pub(crate) fn engine(
+    model: &BenchModel,
+    sampling: &Sampling,
+    has_environment: bool,
+) -> Result<Engine> {
     let decoder = &model.decoder;
     let tokenizer = Arc::new(model.tokenizer.clone());
     let options = EngineOptions {

@@ -68,9 +68,6 @@ impl Decoder {
     /// adapter reuse. Only prompts marked [`for_training`](crate::PendingPrefill::for_training) and
     /// their completions are saved.
     pub fn share_adapter(&self, shared: SharedAdapter, bytes: usize) {
-        // Recurrent layers would also need their states, and gated attention its gates.
-        let is_supported = self.supports_branches() && !self.config().attention_gate;
-        let bytes = if is_supported { bytes } else { 0 };
         self.backend.reuse_activations(&shared.adapter, bytes);
         *lock(&self.newest_adapter) = Some(shared);
     }

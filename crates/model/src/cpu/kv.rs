@@ -7,6 +7,7 @@ use tina_model_files::Result;
 use crate::{
     backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
     kernels::attention::{self, Heads, KvDtype, PageWrites, Pages},
+    kernels::memory,
     kv::{KvCache, PassStates, PendingPrefill, SlotPlan},
 };
 
@@ -107,12 +108,15 @@ impl KvStorage for CpuPages {
     }
 
     fn new_state(&self) -> Result<DeviceData> {
-        Ok(Box::new(vec![0f32; self.state_floats]))
+        Ok(Box::new(memory::zeros::<f32>(self.state_floats)))
     }
 
     fn copy_state(&self, state: &DeviceData) -> Result<DeviceData> {
         let values: &Vec<f32> = downcast_ref(state.as_ref())?;
-        Ok(Box::new(values.clone()))
+        // Unlike a clone, this gets huge pages, which saves thousands of page faults.
+        let mut copy = memory::zeros(values.len());
+        copy.copy_from_slice(values);
+        Ok(Box::new(copy))
     }
 }
 

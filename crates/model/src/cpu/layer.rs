@@ -99,16 +99,56 @@ impl LayerForward<'_> {
         attend: &mut dyn Attend,
         w: &mut Workspace,
     ) -> Result<()> {
+        self.project(a, w)?;
+        self.mix(a, attend, w)?;
+        self.finish(a, out, w)
+    }
+
+    /// Computes the mixer's inputs from `a.input`. Each row depends only on itself.
+    pub(super) fn project(&self, a: &mut Activations, w: &mut Workspace) -> Result<()> {
+        let (norm, buffer) = (&self.layer.norms.input, &mut w.scratch.operand);
+        let x = self.model.normed(norm, &a.input, &mut w.normed, buffer);
+        if let CpuMixer::Attention(attention) = &self.layer.mixer {
+            return self.project_attention(attention, x, a, &mut w.inner);
+        }
+        if let CpuMixer::DeltaNet(net) = &self.layer.mixer {
+            net.output_gate.project(x, &mut a.output_gate);
+            net.gates.project(x, &mut a.gate_inputs);
+        }
+        let outputs = [
+            Output::of(LoraModule::Q, &mut a.raw_q),
+            Output::of(LoraModule::K, &mut a.raw_k),
+            Output::of(LoraModule::V, &mut a.raw_v),
+        ];
+        self.linears(x, &mut a.lora_hidden, outputs)
+    }
+
+    /// Computes `a.attn_output` from the mixer's inputs. Only this part sees earlier tokens, and it has no
+    /// large weights.
+    pub(super) fn mix(
+        &self,
+        a: &mut Activations,
+        attend: &mut dyn Attend,
+        w: &mut Workspace,
+    ) -> Result<()> {
+        match &self.layer.mixer {
+            CpuMixer::Attention(attention) => return attention.mix(a, attend),
+            CpuMixer::DeltaNet(net) => self.delta_net(net, a, attend, &mut w.inner),
+            CpuMixer::Convolution(convolution) => convolution.mix_gated(a, attend),
+        }
+        Ok(())
+    }
+
+    /// Computes the layer's output from `a.input` and `a.attn_output`. Each row depends only on itself.
+    pub(super) fn finish(
+        &self,
+        a: &mut Activations,
+        out: &mut Vec<f32>,
+        w: &mut Workspace,
+    ) -> Result<()> {
         use LoraModule::{Down, Gate, O, PerLayerGate, Up};
         let (model, norms, buffer) = (self.model, &self.layer.norms, &mut w.scratch.operand);
         let input_width = |module: LoraModule| self.layer.linears[module].forward.inner();
-        let x = model.normed(&norms.input, &a.input, &mut w.normed, buffer);
-        let heads = &mut w.inner;
-        match &self.layer.mixer {
-            CpuMixer::Attention(attention) => self.attention(attention, x, a, attend, heads)?,
-            CpuMixer::DeltaNet(net) => self.delta_net(net, x, a, attend, heads)?,
-            CpuMixer::Convolution(kernel) => self.gated_convolution(kernel, x, a, attend)?,
-        }
         let (lora_hidden, [mixer_result, mlp_result, _]) = (&mut a.lora_hidden, &mut a.results);
         let x = model.operand(&a.attn_output, input_width(O), buffer);
         self.linear_onto(

@@ -2,60 +2,33 @@
 //!
 //! Its results are bit-identical to those of a whole pass, because the kernels are batch-invariant.
 
-use std::{mem, ops::Range};
+use std::mem;
 
 use super::{
-    Activations, Attend, Attention, CpuActivations, CpuConvolution, CpuModel, KeysAndValues,
+    CpuActivations, CpuModel, KeysAndValues,
     buffers::{SavedLayer, Workspace},
     resize_buffer,
-    sampled_rows::{ReusedRows, stored_buffers},
+    sampled_rows::{ReusedRows, StoredBuffers},
     training::OwnRows,
 };
-use crate::{
-    adapter::Adapter,
-    kernels::{delta_net::DeltaRows, task_size::for_each_row_block},
-    packed_rows::PackedRows,
-};
+use crate::{adapter::Adapter, kernels::task_size::for_each_row_block, packed_rows::PackedRows};
 use tina_model_files::Result;
 
-/// Computes attention for all rows of the pass, and hands the missing rows their part. Models with
-/// recurrent layers never get here, because sampling stores nothing for them.
-struct AllRows<'a> {
-    found: &'a ReusedRows,
-    all: &'a mut Activations,
-    own: OwnRows<'a>,
+/// Copies the missing rows of the listed buffers into those of all rows.
+fn insert(found: &ReusedRows, missing: Vec<&mut Vec<f32>>, all: Vec<&mut Vec<f32>>) {
+    let computed: Vec<_> = missing.iter().map(|buffer| &buffer[..]).collect();
+    found.insert_missing(&computed, all.into_iter().map(Vec::as_mut_slice).collect());
 }
 
-impl Attend for AllRows<'_> {
-    fn attend(&mut self, layer: &Attention, missing: &mut Activations) -> Result<()> {
-        let (found, all) = (self.found, &mut *self.all);
-        found.insert_missing(
-            &[&missing.q, &missing.k, &missing.v],
-            vec![&mut all.q, &mut all.k, &mut all.v],
-        );
-        resize_buffer(&mut all.attn_output, all.q.len());
-        self.own.attend(layer, all)?;
-
-        let width = layer.heads.query_row();
-        for_each_row_block(
-            vec![&mut missing.attn_output],
-            found.missing.len(),
-            |rows, blocks| {
-                for (to, row) in blocks[0].chunks_exact_mut(width).zip(&found.missing[rows]) {
-                    to.copy_from_slice(&all.attn_output[row * width..][..width]);
-                }
-            },
-        );
-        Ok(())
-    }
-
-    fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>) {
-        self.own.convolve(convolution, x, out);
-    }
-
-    fn run_delta_net(&mut self, states: &Range<usize>, rows: DeltaRows<'_>, out: &mut [f32]) {
-        self.own.run_delta_net(states, rows, out);
-    }
+/// Copies the missing rows out of a matrix that has all `rows`.
+fn extract(found: &ReusedRows, all: &[f32], rows: usize, missing: &mut Vec<f32>) {
+    let width = all.len() / rows;
+    resize_buffer(missing, found.missing.len() * width);
+    for_each_row_block(vec![missing], found.missing.len(), |rows, blocks| {
+        for (to, row) in blocks[0].chunks_exact_mut(width).zip(&found.missing[rows]) {
+            to.copy_from_slice(&all[row * width..][..width]);
+        }
+    });
 }
 
 impl CpuModel {
@@ -78,22 +51,33 @@ impl CpuModel {
         for layer in 0..self.layers.len() {
             let mut all = self.pool.take();
             found.read_layer(layer, &mut all);
-            let mut attend = AllRows {
-                found,
-                all: &mut all,
-                own: OwnRows {
-                    segments: &saved.segments,
-                    shared_kv: &mut shared_kv,
-                    stats: true,
-                },
-            };
             let forward = self.layer(layer, &inputs, Some(saved.lora(adapter, layer)));
-            forward.run(&mut missing, &mut next, &mut attend, w)?;
+            forward.project(&mut missing, w)?;
+            insert(
+                found,
+                StoredBuffers::of(&mut missing).mixer_inputs,
+                StoredBuffers::of(&mut all).mixer_inputs,
+            );
 
-            let computed = stored_buffers(&mut missing);
-            let computed: Vec<_> = computed.iter().map(|buffer| &buffer[..]).collect();
-            let buffers = stored_buffers(&mut all).into_iter().map(Vec::as_mut_slice);
-            found.insert_missing(&computed, buffers.collect());
+            let mut attend = OwnRows {
+                segments: &saved.segments,
+                shared_kv: &mut shared_kv,
+                stats: true,
+            };
+            forward.mix(&mut all, &mut attend, w)?;
+            extract(
+                found,
+                &all.attn_output,
+                rows.len(),
+                &mut missing.attn_output,
+            );
+
+            forward.finish(&mut missing, &mut next, w)?;
+            insert(
+                found,
+                StoredBuffers::of(&mut missing).others,
+                StoredBuffers::of(&mut all).others,
+            );
             saved.layers.layers.push(SavedLayer::Full(Box::new(all)));
             mem::swap(&mut missing.input, &mut next);
         }

@@ -1,8 +1,8 @@
 //! Stores the activations and logits that sampling computes, for a learner in the same process.
 //!
 //! Each distinct token prefix has one record: the activations of every layer, the last layer's
-//! output, and the logits if a token was sampled there. Norms, the MLP's product and attention are
-//! left out, because they are cheap to recompute.
+//! output, and the logits if a token was sampled there. Norms, the MLP's product, attention and
+//! recurrences are left out, because they are cheap to recompute.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{
-    Activations, CpuLayer, CpuModel, lock, resize_buffer,
+    Activations, CpuLayer, CpuMixer, CpuModel, RmsNorm, lock, resize_buffer,
     slabs::{Allocation, Slabs},
 };
 use crate::{
@@ -29,43 +29,79 @@ const RECORDS_PER_SLAB: usize = 64;
 /// its gradients and other runs on the machine need memory at the same time.
 const TRAINING_HEADROOM: usize = 2;
 
-/// Lists the buffers of a layer that a record has, in the order of [`stored_widths`].
-pub(super) fn stored_buffers(a: &mut Activations) -> Vec<&mut Vec<f32>> {
-    let mut buffers = vec![&mut a.input, &mut a.post_attn_residual];
-    buffers.extend([&mut a.q, &mut a.k, &mut a.v, &mut a.gate, &mut a.up]);
-    buffers.extend([
-        &mut a.per_layer_gate,
-        &mut a.per_layer_input,
-        &mut a.post_mlp_residual,
-    ]);
-    buffers.extend([&mut a.raw_q, &mut a.raw_k, &mut a.raw_v]);
-    buffers.extend(&mut a.results);
-    buffers.extend(&mut a.lora_hidden);
-    buffers
+/// The buffers of a layer that a record has, in the order of [`stored_widths`].
+pub(super) struct StoredBuffers<'a> {
+    /// The results of [`LayerForward::project`](super::layer::LayerForward::project) that the mixer reads.
+    pub(super) mixer_inputs: Vec<&'a mut Vec<f32>>,
+    pub(super) others: Vec<&'a mut Vec<f32>>,
+}
+
+impl<'a> StoredBuffers<'a> {
+    pub(super) fn of(a: &'a mut Activations) -> Self {
+        let mut mixer_inputs = vec![&mut a.q, &mut a.k, &mut a.v];
+        mixer_inputs.extend([&mut a.raw_q, &mut a.raw_k, &mut a.raw_v]);
+        mixer_inputs.extend([&mut a.output_gate, &mut a.gate_inputs]);
+        let mut others = vec![
+            &mut a.input,
+            &mut a.post_attn_residual,
+            &mut a.gate,
+            &mut a.up,
+        ];
+        others.extend([
+            &mut a.per_layer_gate,
+            &mut a.per_layer_input,
+            &mut a.post_mlp_residual,
+        ]);
+        others.extend(&mut a.results);
+        others.extend(&mut a.lora_hidden);
+        Self {
+            mixer_inputs,
+            others,
+        }
+    }
+
+    fn all(self) -> Vec<&'a mut Vec<f32>> {
+        self.mixer_inputs.into_iter().chain(self.others).collect()
+    }
 }
 
 /// Returns the floats per token of each stored buffer, which is 0 if the layer doesn't use it.
 fn stored_widths(layer: &CpuLayer, pairs: &LayerPairs) -> Vec<usize> {
     use LoraModule::{Down, Gate, K, O, PerLayerGate, PerLayerProjection, Q, Up, V};
     let outputs = |module| {
-        layer
-            .linears
-            .get(module)
-            .map_or(0, |linear| linear.forward.columns())
+        let linear = layer.linears.get(module);
+        linear.map_or(0, |linear| linear.forward.columns())
     };
-    let norms = &layer.norms;
+    let if_normed = |norm: &Option<RmsNorm>, width| if norm.is_some() { width } else { 0 };
+    let (norms, [q, k, v]) = (&layer.norms, [Q, K, V].map(outputs));
 
-    let mut widths = Vec::from([Down, O, Q, K, V, Gate, Up].map(outputs));
-    widths.extend([PerLayerGate, PerLayerGate, PerLayerProjection].map(outputs));
-    for (norm, module) in [
-        (&norms.q, Q),
-        (&norms.k, K),
-        (&norms.v, V),
-        (&norms.results[0], O),
-        (&norms.results[1], Down),
-        (&norms.results[2], PerLayerProjection),
-    ] {
-        widths.push(if norm.is_some() { outputs(module) } else { 0 });
+    let mut widths = match &layer.mixer {
+        CpuMixer::Attention(attention) => {
+            let queries = attention.heads.query_row();
+            let raw = [
+                if_normed(&norms.q, queries),
+                if_normed(&norms.k, k),
+                if_normed(&norms.v, v),
+            ];
+            [&[queries, k, v][..], &raw, &[q - queries, 0]].concat()
+        }
+        CpuMixer::DeltaNet(net) => vec![0, 0, 0, q, k, v, v, 2 * net.heads.values],
+        CpuMixer::Convolution(_) => vec![0, 0, 0, q, k, v, 0, 0],
+    };
+    widths.extend(
+        [
+            Down,
+            O,
+            Gate,
+            Up,
+            PerLayerGate,
+            PerLayerGate,
+            PerLayerProjection,
+        ]
+        .map(outputs),
+    );
+    for (norm, module) in norms.results.iter().zip([O, Down, PerLayerProjection]) {
+        widths.push(if_normed(norm, outputs(module)));
     }
     widths.extend(
         pairs
@@ -240,7 +276,7 @@ pub(super) struct RecordWriter {
 
 impl RecordWriter {
     pub(super) fn write_layer(&self, layer: usize, activations: &mut Activations) {
-        let buffers = stored_buffers(activations);
+        let buffers = StoredBuffers::of(activations).all();
         self.for_each_record(|new, record| {
             for (buffer, part) in buffers.iter().zip(&self.store.layout.layers[layer]) {
                 write_row(buffer, new.row, &mut record[part.clone()]);
@@ -292,7 +328,7 @@ pub(crate) struct ReusedRows {
 impl ReusedRows {
     pub(super) fn read_layer(&self, layer: usize, activations: &mut Activations) {
         let parts = &self.store.layout.layers[layer];
-        self.read(&self.records, parts, stored_buffers(activations));
+        self.read(&self.records, parts, StoredBuffers::of(activations).all());
     }
 
     pub(super) fn read_last(&self, output: &mut Vec<f32>) {

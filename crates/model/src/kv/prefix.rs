@@ -79,7 +79,8 @@ impl PrefixCache {
         ends_completion: bool,
     ) {
         // Completions that shared a row can end in one pass. A state with two keys would never be idle.
-        self.states.retain(|_, saved| !Arc::ptr_eq(&saved.state, state));
+        self.states
+            .retain(|_, saved| !Arc::ptr_eq(&saved.state, state));
         self.clock += 1;
         let (state, used_at) = (Arc::clone(state), self.clock);
         self.states.insert(

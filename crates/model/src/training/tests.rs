@@ -305,8 +305,9 @@ fn sample_all_rows(decoder: &Decoder, adapter: &Adapter) {
 
 #[test]
 fn reuse_changes_no_bit_with_any_budget_or_with_the_memory_of_an_earlier_adapter() {
-    check_reuse(config("gemma3_text"));
-    check_reuse(config("gemma4_text"));
+    for model_type in ["gemma3_text", "gemma4_text", "qwen3_5_text", "lfm2"] {
+        check_reuse(config(model_type));
+    }
 }
 
 fn check_reuse(config: ModelConfig) {

@@ -37,6 +37,18 @@ impl Attention {
         rows::apply_rope_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);
     }
 
+    /// Computes self-attention into `a.attn_output`.
+    pub(crate) fn mix(&self, a: &mut Activations, attend: &mut dyn Attend) -> Result<()> {
+        resize_buffer(&mut a.attn_output, a.q.len());
+        attend.attend(self, a)?;
+        if self.gated {
+            mem::swap(&mut a.attn_output, &mut a.ungated);
+            resize_buffer(&mut a.attn_output, a.q.len());
+            rows::sigmoid_mul(&a.output_gate, &a.ungated, &mut a.attn_output);
+        }
+        Ok(())
+    }
+
     /// Collects the inputs of attention in a training pass.
     pub(crate) fn rows<'a>(
         &self,
@@ -60,13 +72,12 @@ impl Attention {
 }
 
 impl LayerForward<'_> {
-    /// Computes self-attention from the normalized input `x` into `a.attn_output`.
-    pub(crate) fn attention(
+    /// Computes the queries, keys, values and output gates from the normalized input `x`.
+    pub(crate) fn project_attention(
         &self,
         attention: &Attention,
         x: Operand<'_>,
         a: &mut Activations,
-        attend: &mut dyn Attend,
         joined: &mut Vec<f32>,
     ) -> Result<()> {
         let (layer, rope) = (self.layer, &self.inputs.rope[attention.rotation]);
@@ -112,14 +123,6 @@ impl LayerForward<'_> {
             norm.run(&a.raw_v, &mut a.v);
         }
         self.rotate_and_round(attention, rope, a);
-
-        resize_buffer(&mut a.attn_output, a.q.len());
-        attend.attend(attention, a)?;
-        if attention.gated {
-            mem::swap(&mut a.attn_output, &mut a.ungated);
-            resize_buffer(&mut a.attn_output, a.q.len());
-            rows::sigmoid_mul(&a.output_gate, &a.ungated, &mut a.attn_output);
-        }
         Ok(())
     }
 

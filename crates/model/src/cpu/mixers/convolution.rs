@@ -3,9 +3,7 @@
 
 use std::ops::Range;
 
-use crate::cpu::{
-    Activations, Attend, Operand, Workspace, backward::LayerBackward, layer::LayerForward,
-};
+use crate::cpu::{Activations, Attend, Workspace, backward::LayerBackward};
 use crate::kernels::{
     delta_net::{Convolution, previous_rows},
     elementwise::multiply,
@@ -25,25 +23,15 @@ pub(crate) struct CpuConvolution {
     pub(crate) inputs: Range<usize>,
 }
 
-impl LayerForward<'_> {
+impl CpuConvolution {
     /// Computes LFM2's C ∗ convolution(B ∗ x) into `a.attn_output`. B, C and x use the projections
     /// and buffers of Q, K and V.
-    pub(crate) fn gated_convolution(
-        &self,
-        convolution: &CpuConvolution,
-        x: Operand<'_>,
-        a: &mut Activations,
-        attend: &mut dyn Attend,
-    ) -> Result<()> {
-        self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_q)?;
-        self.linear(K, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_k)?;
-        self.linear(V, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_v)?;
+    pub(crate) fn mix_gated(&self, a: &mut Activations, attend: &mut dyn Attend) {
         resize_buffer(&mut a.v, a.raw_v.len());
         multiply(&a.raw_q, &a.raw_v, &mut a.v);
-        attend.convolve(convolution, &a.v, &mut a.ungated);
+        attend.convolve(self, &a.v, &mut a.ungated);
         resize_buffer(&mut a.attn_output, a.v.len());
         multiply(&a.raw_k, &a.ungated, &mut a.attn_output);
-        Ok(())
     }
 }
 

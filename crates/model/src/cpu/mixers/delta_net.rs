@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::CpuConvolution;
 use crate::cpu::{
-    Activations, Attend, CpuLinear, Operand, RmsNorm, Workspace, backward::LayerBackward,
+    Activations, Attend, CpuLinear, RmsNorm, Workspace, backward::LayerBackward,
     layer::LayerForward,
 };
 use crate::kernels::{
@@ -52,22 +52,20 @@ impl RmsNorm {
 }
 
 impl LayerForward<'_> {
-    /// Runs DeltaNet on the normalized input `x`, and writes the output to `a.attn_output`.
+    /// Runs DeltaNet on the outputs of its projections, and writes the result to `a.attn_output`.
     pub(crate) fn delta_net(
         &self,
         net: &CpuDeltaNet,
-        x: Operand<'_>,
         a: &mut Activations,
         attend: &mut dyn Attend,
         heads: &mut Vec<f32>,
-    ) -> Result<()> {
+    ) {
         let parts = [
-            (Q, &self.layer.norms.q, &mut a.raw_q, &mut a.q),
-            (K, &self.layer.norms.k, &mut a.raw_k, &mut a.k),
-            (V, &None, &mut a.raw_v, &mut a.v),
+            (&self.layer.norms.q, &a.raw_q, &mut a.q),
+            (&self.layer.norms.k, &a.raw_k, &mut a.k),
+            (&None, &a.raw_v, &mut a.v),
         ];
-        for (convolution, (module, norm, raw, out)) in net.convolutions.iter().zip(parts) {
-            self.linear(module, x, &mut a.lora_hidden, Addend::Nothing, raw)?;
+        for (convolution, (norm, raw, out)) in net.convolutions.iter().zip(parts) {
             match norm {
                 None => attend.convolve(convolution, raw, out),
                 Some(norm) => {
@@ -76,8 +74,6 @@ impl LayerForward<'_> {
                 }
             }
         }
-        net.output_gate.project(x, &mut a.output_gate);
-        net.gates.project(x, &mut a.gate_inputs);
         resize_buffer(&mut a.gates, a.gate_inputs.len());
         gates(&net.decay, &a.gate_inputs, &mut a.gates);
 
@@ -88,7 +84,6 @@ impl LayerForward<'_> {
         net.norm.run(&a.ungated, heads);
         resize_buffer(&mut a.attn_output, a.v.len());
         rows::gate_mul(Silu, &a.output_gate, heads, &mut a.attn_output, None);
-        Ok(())
     }
 }
 
