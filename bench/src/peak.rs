@@ -157,16 +157,9 @@ impl TokenWork {
         let config = decoder.config();
         let lm_head = (config.vocab_size * config.hidden_size) as f64;
         let vocabulary_matrices = if config.tied_embeddings { 1.0 } else { 2.0 };
-        let mut widths = 0;
-        for layer in 0..config.layers {
-            for module in &lora.target_modules {
-                let (inner, outer) = config.widths(layer, *module);
-                widths += inner + outer;
-            }
-        }
         Self {
             layers: config.loaded_parameter_count() as f64 - vocabulary_matrices * lm_head,
-            lora: (lora.rank * widths) as f64,
+            lora: lora.parameter_count(config) as f64,
             lm_head,
         }
     }

@@ -66,7 +66,12 @@ impl Dtype {
     pub fn for_gpu(self) -> Result<Self> {
         self.check_native()?;
         match self {
-            Self::F32 | Self::F16 | Self::W8A8 => Err(ModelError::Unsupported(format!(
+            Self::F32 => Err(ModelError::Unsupported(
+                "the GPU backend computes in bf16, not in f32: set `model.dtype` to \"auto\". A resumed run or a \
+                 fork keeps its dtype, so there use PyTorch with `--set model.backend=torch`"
+                    .to_owned(),
+            )),
+            Self::F16 | Self::W8A8 => Err(ModelError::Unsupported(format!(
                 "the GPU backend computes in bf16, not in {}: set `model.dtype` to \"auto\"",
                 self.as_str()
             ))),

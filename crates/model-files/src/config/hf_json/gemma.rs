@@ -173,6 +173,8 @@ fn write_gemma4(config: &ModelConfig, json: &mut Map<String, Value>) {
             config.per_layer_input_size.into(),
         ),
         ("vocab_size_per_layer_input", config.vocab_size.into()),
+        // llama.cpp's converter requires this key, also without experts.
+        ("moe_intermediate_size", Value::Null),
         (
             "final_logit_softcapping",
             config.logit_softcap.map(number).into(),
