@@ -503,7 +503,7 @@ fn the_torch_backend_passes_the_suite_for_each_known_family() {
         let lost_shortcuts = |decoder: &Decoder| decoder.device_warning().matches("can't").count();
         assert_eq!(lost_shortcuts(&in_f16), lost_shortcuts(&in_f32), "{name}");
         if name == "gemma4_text" {
-            top_k::compare_on_torch(config, weights);
+            top_k::compare_in_f32_on_torch(config, weights);
         }
         if name == "llama" {
             top_k::compare_on_torch(config, weights);

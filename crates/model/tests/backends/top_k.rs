@@ -253,6 +253,17 @@ fn compare_on_gpu(vocab_size: usize, dtype: Dtype, settings: &[Setting]) {
     compare(DeviceName::Cuda(0), &config, &weights, dtype, settings);
 }
 
+/// Checks the CPU's top-k against the model of transformers, which applies softcapping itself.
+pub(super) fn compare_in_f32_on_torch(config: &ModelConfig, weights: &dyn Weights) {
+    compare(
+        TORCH,
+        config,
+        weights,
+        Dtype::F32,
+        &all_kinds(config.vocab_size),
+    );
+}
+
 /// The suite of PyTorch calls this, because writing its models takes much longer than the comparison.
 pub(super) fn compare_on_torch(config: &ModelConfig, weights: &dyn Weights) {
     for dtype in [Dtype::F32, Dtype::F16] {

@@ -178,11 +178,15 @@ pub(super) fn write(config: &ModelConfig) -> Result<Value> {
     Ok(match &config.rope_scaling {
         RopeScaling::None => Value::Null,
         RopeScaling::Linear { factor } => json!({"rope_type": "linear", "factor": number(*factor)}),
-        RopeScaling::Proportional { fraction, factor } => json!({
-            "rope_type": "proportional",
-            "partial_rotary_factor": number(*fraction),
-            "factor": number(*factor),
-        }),
+        RopeScaling::Proportional { fraction, factor } => {
+            let mut json =
+                json!({"rope_type": "proportional", "partial_rotary_factor": number(*fraction)});
+            // transformers applies this key, but warns about it.
+            if *factor != 1.0 {
+                json["factor"] = number(*factor);
+            }
+            json
+        }
         RopeScaling::Llama3 {
             factor,
             low_freq_factor,

@@ -16,12 +16,13 @@ use crate::{
     cuda::{GRAPH, MATMUL},
 };
 
-/// These kernels leave a recurrent state for the next pass, so a correct result in one check doesn't
-/// clear them.
-const STATE_WRITERS: [&str; 3] = [
+/// These kernels leave a recurrent state or a gradient for a later pass, so a correct result in one check
+/// doesn't clear them.
+const DELAYED: [&str; 4] = [
     "conv_state_update",
     "delta_net_save_inputs",
     "gated_delta_rule",
+    "softcap_backward",
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -150,7 +151,7 @@ fn suspects<'a>(results: &'a [CheckResult], parts: &[Part]) -> Vec<&'a str> {
     let new: Vec<&String> = in_part
         .iter()
         .copied()
-        .filter(|name| !cleared.contains(name) || STATE_WRITERS.contains(&name.as_str()))
+        .filter(|name| !cleared.contains(name) || DELAYED.contains(&name.as_str()))
         .collect();
     let narrowest = [new, in_part].into_iter().find(|names| !names.is_empty());
     narrowest
