@@ -5,7 +5,7 @@ use std::{fs::File, path::Path};
 
 use serde_json::Value;
 use tina_data::{
-    GUESSED_ENCODING_NOTE, MalformedRow, Text, is_blank, object_of_line,
+    MalformedRow, Text, is_blank, object_of_line,
     rows::{Row, answers, text},
     utf8_noting,
 };
@@ -20,8 +20,8 @@ pub(crate) fn open(path: Option<&Path>) -> Result<Text, Failure> {
     let name = path.map_or("standard input".to_owned(), |path| {
         path.display().to_string()
     });
-    let note = format!("{name}: {GUESSED_ENCODING_NOTE}");
-    let on_guess = move || eprintln!("{note}");
+    let place = name.clone();
+    let on_guess = move |guess| eprintln!("{place}: {guess}");
     let text = match path {
         None => utf8_noting(std::io::stdin(), on_guess),
         Some(path) => File::open(path).and_then(|file| utf8_noting(file, on_guess)),

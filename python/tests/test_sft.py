@@ -2,6 +2,8 @@ import json
 
 import pytest
 
+from tina_rl import UnsupportedError
+
 MESSAGES = [
     {"role": "user", "content": "a"},
     {"role": "assistant", "content": "bc"},
@@ -61,3 +63,36 @@ def test_a_second_train_continues_from_the_trained_adapter(sft):
     trainer.train()
     assert trained_text(trainer) == "SOME WORDS>"
     assert logged(trainer, "loss")[0] == pytest.approx(after_first, rel=1e-3)
+
+
+def by_index(batch: dict[str, list[str]]) -> list[str]:
+    return [f"{batch['q'][at]}={batch['a'][at]}" for at in range(len(batch["q"]))]
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda row: f"{row['q']}={row['a']}",
+        lambda row: [f"{row['q']}={row['a']}"],
+        # For a row, this gives one text too, because the answer has one character.
+        lambda batch: [f"{q}={a}" for q, a in zip(batch["q"], batch["a"], strict=False)],
+        by_index,
+    ],
+)
+def test_a_formatting_function_gets_the_row_or_the_batch_that_it_was_written_for(sft, function) -> None:
+    trainer = sft([{"q": "3+4", "a": "7"}], {"formatting_func": function}, max_steps=1)
+    trainer.train()
+    assert trained_text(trainer) == "3+4=7>"
+
+
+@pytest.mark.parametrize(
+    ("row", "options", "words"),
+    [
+        ({"q": "a"}, {"formatting_func": lambda row: {"text": row["q"]}}, "formatting_func must return"),
+        ({"messages": [MESSAGES[0], {**MESSAGES[1], "weight": 0}]}, {}, "weight=0"),
+        ({"conversations": [{"from": "human", "value": "a"}, {"from": "gpt", "value": "b", "loss": False}]}, {}, "loss"),
+    ],
+)
+def test_what_would_be_trained_on_wrongly_is_refused(sft, row, options, words) -> None:
+    with pytest.raises(UnsupportedError, match=words):
+        sft([row], options).train()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -9,12 +10,25 @@ from typing import Any
 
 from tina_rl._binary import UnsupportedError
 from tina_rl._chat import common_prefix_length, encode_with_assistant_mask
+from tina_rl._padding import without_padding
 from tina_rl._rows import Row
 from tina_rl._tokenizer import Messages, Tokenizer
 from tina_rl.config import SFTConfig
 
 IGNORE_INDEX = -100
 _SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
+# With these, other trainers mask or weight a message. TRL would train on it like on any other.
+_MARKS = (
+    "weight",
+    "loss",
+    "loss_scale",
+    "loss_mask",
+    "loss_weight",
+    "train",
+    "training",
+    "train_detail",
+    "training_detail",
+)
 
 
 @dataclass(frozen=True)
@@ -52,23 +66,22 @@ class RowEncoder:
     args: SFTConfig
     formatting_func: Callable[[Row], Any] | None
 
-    def encode(self, row: Row) -> list[Example]:
-        if "input_ids" in row:
-            return [self._encode_tokens(row)]
+    def encode(self, row: Row) -> Example:
+        if row.get("input_ids") is not None:
+            return self._encode_tokens(row)
         if self.formatting_func is not None:
-            # Functions that were written for older versions of TRL return a list.
-            texts = self.formatting_func(row)
-            return [self._encode_text(text) for text in ([texts] if isinstance(texts, str) else texts)]
+            return self._encode_text(formatted_text(self.formatting_func, row))
+        row = _content(row)
         if "prompt" in row and "completion" in row:
-            return [self._encode_completion(row)]
+            return self._encode_completion(row)
         if messages := self._messages(row):
-            return [self._encode_conversation(messages, 0, _variables(row))]
+            return self._encode_conversation(messages, 0, _variables(row))
         if self.args.dataset_text_field not in row:
             raise ValueError(
                 f"it needs the column {self.args.dataset_text_field!r}, 'messages', or 'prompt' and 'completion', but "
                 f"has {list(row)}; set dataset_text_field or pass formatting_func"
             )
-        return [self._encode_text(row[self.args.dataset_text_field])]
+        return self._encode_text(row[self.args.dataset_text_field])
 
     def is_completion_only(self, row: Row) -> bool:
         if self.args.completion_only_loss is None:
@@ -105,6 +118,8 @@ class RowEncoder:
 
     def _encode_conversation(self, messages: Messages, first_trained: int, variables: dict[str, Any]) -> Example:
         """The messages before number `first_trained` are the prompt."""
+        for message in messages[first_trained:]:
+            _refuse_marks(message)
         tokenizer, assistant_mask = self.tokenizer, None
         if self.args.assistant_only_loss:
             assistant_mask = tokenizer.assistant_mask(messages, variables)
@@ -122,12 +137,65 @@ class RowEncoder:
 
 def as_message(message: dict[str, Any]) -> dict[str, Any]:
     if "from" in message and "role" not in message:
-        return {"role": _SHAREGPT_ROLES.get(message["from"], message["from"]), "content": message["value"]}
+        marks = {name: message[name] for name in _MARKS if name in message}
+        return {"role": _SHAREGPT_ROLES.get(message["from"], message["from"]), "content": message["value"], **marks}
     return message
+
+
+def formatted_text(function: Callable[[Row], Any], row: Row) -> str:
+    """Calls a `formatting_func` with a row, or with a batch if it was written for one, as older TRL required."""
+    try:
+        result = function(row)
+    except Exception:
+        if (text := _text_from_batch(function, row)) is None:
+            raise
+        return text
+    if isinstance(result, str):
+        return result
+
+    if (text := _text_from_batch(function, row)) is not None:
+        return text
+    if _is_list_of_texts(result, 1):
+        return str(result[0])
+    raise UnsupportedError(
+        f"formatting_func must return a text for a row, or a list with a text for each row of a batch: {result!r:.200}"
+    )
+
+
+def _text_from_batch(function: Callable[[Row], Any], row: Row) -> str | None:
+    """A function takes batches if the number of its texts follows the number of rows."""
+    # A function for single rows may fail on a batch in any way.
+    with contextlib.suppress(Exception):
+        one, two = (function({name: [value] * size for name, value in row.items()}) for size in (1, 2))
+        if _is_list_of_texts(one, 1) and _is_list_of_texts(two, 2):
+            return str(one[0])
+    return None
+
+
+def _is_list_of_texts(value: Any, length: int) -> bool:
+    return isinstance(value, (list, tuple)) and len(value) == length and all(isinstance(text, str) for text in value)
+
+
+def _refuse_marks(message: dict[str, Any]) -> None:
+    is_reply = message.get("role") == "assistant"
+    for name in _MARKS:
+        if message.get(name, is_reply) != is_reply:
+            raise UnsupportedError(
+                f"a message has {name}={message[name]!r}, which SFTTrainer would ignore. Remove the key, give the rows "
+                "input_ids and labels, or train on the file with `tina up`, which masks such replies"
+            )
+
+
+def _content(row: Row) -> Row:
+    """Returns the columns that the row has a value in, without their padding."""
+    tools = without_padding(row.get("tools")) or []
+    tools = json.loads(tools) if isinstance(tools, str) else tools
+    content = {name: without_padding(value, tools) for name, value in row.items() if value is not None}
+    return {**content, "tools": tools} if tools else content
 
 
 def _variables(row: Row) -> dict[str, Any]:
     variables = dict(row.get("chat_template_kwargs") or {})
     if tools := row.get("tools"):
-        variables["tools"] = json.loads(tools) if isinstance(tools, str) else tools
+        variables["tools"] = tools
     return variables

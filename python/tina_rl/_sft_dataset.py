@@ -67,8 +67,7 @@ class SFTDataset:
         first = self.rows[0]
         if "completion_mask" in first and "labels" not in first and not self.encoder.is_completion_only(first):
             notify(f"as in TRL, the column completion_mask of {self.name} is only used with completion_only_loss=True")
-        by_row = encode_rows(self.rows, self.name, self.encoder.encode)
-        examples = [(number, example) for number, encoded in enumerate(by_row) for example in encoded]
+        examples = list(enumerate(encode_rows(self.rows, self.name, self.encoder.encode)))
         length, args = self.max_length, self.encoder.args
         if length is None:
             return examples

@@ -6,6 +6,7 @@ This module is imported only if there is such an object, so it can rely on PyTor
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import json
 import math
@@ -205,8 +206,14 @@ class TorchModel:
         return self.is_peft and any(bool(weight.any()) for name, weight in self._adapter().items() if "lora_B" in name)
 
     def save_adapter_for_tina(self, folder: Path) -> None:
-        self.model.active_peft_config.save_pretrained(str(folder))
         weights = {name: weight.float().cpu().contiguous() for name, weight in self._adapter().items()}
+        config = copy.copy(self.model.active_peft_config)
+        # The run's targets are those of the weights, and PEFT's also list what `exclude_modules` has removed.
+        if not isinstance(config.target_modules, str):
+            config.target_modules = {
+                target for target in config.target_modules if any(f".{target}.lora_" in name for name in weights)
+            }
+        config.save_pretrained(str(folder))
         safetensors.torch.save_file(weights, folder / _ADAPTER_WEIGHTS)
 
     def original_files(self) -> Path | None:

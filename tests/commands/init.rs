@@ -198,7 +198,8 @@ fn rows_in_windows_1252_are_read_and_skipped_rows_explained_once() {
         assert!(shown.contains(words), "{words}: {shown}");
     }
     assert_eq!(shown.matches("skipped: ").count(), 1, "{shown}");
-    let shown = printed(&run(&bench, &["data", "p.toml"]));
+    let unnamed = ["data", "p.toml", "--set=data.encoding={unset=true}"];
+    let shown = printed(&run(&bench, &unnamed));
     assert!(shown.contains("not UTF-8"), "{shown}");
 }
 

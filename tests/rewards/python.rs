@@ -190,6 +190,19 @@ def reward(prompts, completions, log_metric):
 }
 
 #[test]
+fn only_messages_in_the_column_prompt_make_a_reward_conversational() {
+    let code =
+        "def compute_score(completions, **_):\n    return [one == '7' for one in completions]";
+    let messages = json!([{"role": "user", "content": "3 + 4?"}]);
+    let lines =
+        ["question", "prompt"].map(|name| json!({"completion": "7", "row": {name: messages}}));
+    assert_eq!(
+        scores(&run(&[("r.py", code)], "", &lines)),
+        json!([1.0, 0.0])
+    );
+}
+
+#[test]
 fn a_trl_function_that_raises_on_one_group_scores_the_others_together() {
     let code = r"
 def logged(function):

@@ -11,6 +11,7 @@ mod pass_rates;
 mod pure_distillation;
 mod reasoning;
 mod remote_teacher;
+mod sft_targets;
 mod sft_then_rl;
 mod teacher_proof;
 mod torch;

@@ -7,8 +7,7 @@ use tina_base::device::DeviceName;
 use tina_chat::ReplyCheck;
 use tina_config::{RunConfig, overrides_with_devices};
 use tina_data::{
-    DataReport, Dataset, GUESSED_ENCODING_NOTE, PromptRenderer, ReaderOptions, ReferenceReport,
-    SourceReport,
+    DataReport, Dataset, PromptRenderer, ReaderOptions, ReferenceReport, SourceReport,
 };
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_prepare::load_config;
@@ -318,9 +317,8 @@ fn source_lines(report: &SourceReport, note: &str) -> Vec<String> {
             .map(|row| format!("    invalid: {row}")),
     );
     lines.extend(report.notes().iter().map(|note| format!("    {note}")));
-    if report.is_windows {
-        lines.push(format!("    {GUESSED_ENCODING_NOTE}"));
-    }
+    let guesses = report.guessed_encodings.iter();
+    lines.extend(guesses.map(|guess| format!("    {guess}")));
     lines
 }
 

@@ -79,6 +79,9 @@ pub(crate) struct Args {
     /// Repair for a file that is valid but damaged, as a warning names it, e.g. backslashes. May be repeated
     #[arg(long, value_name = "NAME", value_parser = repair_name)]
     repair: Vec<Repair>,
+    /// Encoding of a file that is neither UTF-8 nor UTF-16, e.g. windows-1250 [default: detected]
+    #[arg(long, value_name = "NAME")]
+    encoding: Option<String>,
     /// Time to train for. A few steps are timed on this machine, and the config gets as many as fit
     /// [default: a length that suits the task]
     #[arg(long, value_name = "MINUTES", value_parser = trial::minutes)]
@@ -126,6 +129,7 @@ impl Args {
             reward: self.reward.clone(),
             filter: (self.all_rows || !self.filter.is_empty()).then(|| self.filter.clone()),
             repairs: self.repair.clone(),
+            encoding: self.encoding.clone(),
             teacher,
         }
     }

@@ -498,7 +498,7 @@ section! {
         /// trained on that; then one that it knows (docs/sft.md).
         #[public = Text]
         end_token: Option<String> = None;
-        /// Constrained decoding: every completion is one of these strings, such as `["yes", "no"]`.
+        /// Constrained decoding: every completion is one of up to 20,000 strings, such as `["yes", "no"]`.
         /// A reasoning model's thinking is not constrained.
         #[change = Fork(Samples, Evaluations, PassRates)]
         #[public = Text]

@@ -64,6 +64,7 @@ pub use diagnostics::{
 };
 pub use error::{BadRow, DataError};
 pub use formats::{
+    encoding::GuessedEncoding,
     error::{FolderError, MalformedRow},
     explode::can_explode,
     label_folders::{LabelledFile, entries, is_documentation},
@@ -71,7 +72,7 @@ pub use formats::{
     object::{object, object_of_line},
     paired::PairedFiles,
     rows,
-    text::{GUESSED_ENCODING_NOTE, Text, is_blank, utf8, utf8_noting},
+    text::{Text, is_blank, utf8, utf8_noting},
     workbook::visible_sheets,
 };
 pub use options::{ChoiceLayouts, LegacyEncoding, ReaderOptions};
@@ -98,7 +99,5 @@ pub use tina_reply::literal;
 
 #[cfg(test)]
 mod layer_tests;
-#[cfg(test)]
-mod round_trip_tests;
 #[cfg(test)]
 mod tests;

@@ -73,6 +73,9 @@ pub struct ReaderOptions {
     pub scored_variants: bool,
     /// JSON whose escapes look like LaTeX is refused until `data.repairs` says how to read them.
     pub refuses_doubtful_escapes: bool,
+    /// All that a row says counts, wherever in the source it is: late fields, marks on replies, template
+    /// variables and a target's whitespace. A table's padding doesn't.
+    pub whole_rows: bool,
     /// Given these options, returns those to try if they don't find a column that the config names.
     pub column_fallbacks: fn(&Self) -> &'static [&'static Self],
 }
@@ -80,10 +83,11 @@ pub struct ReaderOptions {
 /// How text is decoded that is neither UTF-8 nor UTF-16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LegacyEncoding {
-    /// The text is refused if it has too few letters to tell, and a word could be read in two ways.
+    /// The text is refused if its encoding is ambiguous.
     Detected,
-    /// Such a text is read as Windows-1252.
+    /// An ambiguous text is read as Windows-1252.
     Guessed,
+    Windows1252,
     Named(&'static Encoding),
     /// The text passes through, so that the parser can report the line that isn't UTF-8.
     Refused,
@@ -98,13 +102,9 @@ pub enum ChoiceLayouts {
     None,
 }
 
-impl LegacyEncoding {
-    pub const WINDOWS_1252: Self = Self::Named(&encoding_rs::WINDOWS_1252_INIT);
-}
-
 impl ReaderOptions {
     pub const DEFAULT: Self = Self {
-        name: "unambiguous",
+        name: "whole rows",
         csv_layouts: true,
         headerless_tables: true,
         choices: ChoiceLayouts::All,
@@ -135,11 +135,12 @@ impl ReaderOptions {
         bare_prompts_in_groups: true,
         scored_variants: true,
         refuses_doubtful_escapes: true,
+        whole_rows: true,
         column_fallbacks: with_fewer_guesses,
     };
 
     /// Returns the repairs that apply if the config asks for these.
-    pub(crate) fn repairs(&self, wanted: &[Repair]) -> Repairs {
+    pub fn repairs(&self, wanted: &[Repair]) -> Repairs {
         if self.verbatim {
             Repairs::from_list(wanted)
         } else {

@@ -1,7 +1,8 @@
 //! The repairs of `data.repairs`. Each changes text that is valid as it stands, so none applies unasked.
 
 use encoding_rs::Encoding;
-use tina_config::{DataSection, Repair};
+use tina_config::Repair;
+use tina_reward::task::TaskName;
 
 use crate::DataError;
 
@@ -11,28 +12,39 @@ pub struct Repairs {
     wanted: [bool; Repair::ALL.len()],
     /// The value of `data.encoding`.
     pub(crate) encoding: Option<&'static Encoding>,
+    /// Whether a `.txt` file has one document in each line, even if its lines look like rows of a table.
+    pub(crate) is_corpus: bool,
 }
 
 impl Repairs {
     pub const NONE: Self = Self {
         wanted: [false; Repair::ALL.len()],
         encoding: None,
+        is_corpus: false,
     };
     pub const ALL: Self = Self {
         wanted: [true; Repair::ALL.len()],
-        encoding: None,
+        ..Self::NONE
     };
 
     pub fn from_list(list: &[Repair]) -> Self {
         Self {
             wanted: Repair::ALL.map(|repair| list.contains(&repair)),
-            encoding: None,
+            ..Self::NONE
         }
     }
 
+    /// Adds `data.task`. Another `question_field` than these names the column of a table.
+    #[must_use]
+    pub fn for_task(mut self, task: Option<TaskName>, question_field: &str) -> Self {
+        self.is_corpus =
+            task == Some(TaskName::Document) && ["question", "text"].contains(&question_field);
+        self
+    }
+
     /// Adds `data.encoding`, and fails if it names none.
-    pub fn with_encoding_of(mut self, data: &DataSection) -> Result<Self, DataError> {
-        let Some(label) = &data.encoding else {
+    pub fn with_encoding(mut self, label: Option<&str>) -> Result<Self, DataError> {
+        let Some(label) = label else {
             return Ok(self);
         };
         let found = Encoding::for_label_no_replacement(label.as_bytes());

@@ -66,6 +66,7 @@ pub struct Draft {
     is_small_model: bool,
     source: String,
     repairs: Vec<Repair>,
+    encoding: Option<String>,
     columns: Columns,
     target: Target,
     /// The value of `data.task`.
@@ -263,6 +264,7 @@ impl Draft {
             is_small_model: model.config.is_small(),
             source: from_folder_of(out, &request.source)?,
             repairs: request.repairs.clone(),
+            encoding: request.encoding.clone().or_else(|| data.guessed_encoding()),
             task: data.task,
             trained_on: stats.count - held_out,
             held_out,

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use tina_data::{Example, Filter, PromptTemplate, Repairs, RowFormat, ToolList, ToolReader};
+use tina_data::{Example, Filter, PromptTemplate, RowFormat, ToolList, ToolReader};
 use tina_model_files::{ChatMessage, ChatRole, TextModel};
 use tina_reward::task::TaskName;
 
@@ -30,7 +30,7 @@ pub(crate) fn format(
         needs_answer: !is_for_checker,
         task: Some(task),
         merges_rows: true,
-        repairs: Repairs::from_list(&request.repairs),
+        repairs: request.file_repairs()?,
         signature_from: columns.needs_signatures.then(|| columns.answer.clone()),
         context_fields: columns.contexts.clone(),
         question_fields: columns.question_fields.clone(),

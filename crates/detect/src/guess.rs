@@ -243,7 +243,8 @@ fn with_inputs(mut found: Columns, input: &Column, targets: &[&Column], table: &
             contexts.push(column.path.clone());
         }
     }
-    found.contexts = Some(contexts);
+    // Without any, the reader still finds a context that only later rows have.
+    found.contexts = (!contexts.is_empty()).then_some(contexts);
     found
 }
 

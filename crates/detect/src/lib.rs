@@ -44,6 +44,7 @@ mod traces;
 use std::sync::Arc;
 
 use tina_config::Repair;
+use tina_data::{DataError, Repairs};
 use tina_reward::task::TaskName;
 
 pub use self::{
@@ -74,6 +75,17 @@ pub struct Request {
     pub filter: Option<Vec<String>>,
     /// The value of `data.repairs`.
     pub repairs: Vec<Repair>,
+    /// The value of `data.encoding`.
+    pub encoding: Option<String>,
     /// With a teacher, the config is for pure distillation.
     pub teacher: Option<Arc<Teacher>>,
+}
+
+impl Request {
+    /// Returns what the config will say about how to read the files.
+    fn file_repairs(&self) -> Result<Repairs, DataError> {
+        Repairs::from_list(&self.repairs)
+            .for_task(self.task, self.question.as_deref().unwrap_or("question"))
+            .with_encoding(self.encoding.as_deref())
+    }
 }

@@ -72,7 +72,8 @@ pub fn locate(request: &Request) -> Result<Located, DetectError> {
 impl Located {
     fn new(request: Request) -> Result<Self, DetectError> {
         let source: Source = request.source.parse()?;
-        let mut table = Table::read(&source, Repairs::from_list(&request.repairs))?;
+        let mut table = Table::read(&source, request.file_repairs()?)?;
+        table.set_history_aside(&request);
         let mut columns = match &request.teacher {
             Some(teacher) => teacher.detect_columns(&request, &source, &mut table),
             None => traces::detect_columns(&request, &source, &mut table),

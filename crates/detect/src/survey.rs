@@ -135,6 +135,7 @@ impl Tally {
         let conversation = (
             &example.question,
             &example.tool_chat,
+            &example.template_variables,
             earlier_texts(&example),
         );
         let answer = hash(example.answer.text());

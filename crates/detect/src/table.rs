@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 use tina_data::{
-    Fields, FirstRows, Repairs, Source, first_rows_up_to,
+    Fields, FirstRows, Parts, Repairs, RowFormat, Source, first_rows_up_to,
     looks::mostly,
     parsed,
     rows::{Row, field},
 };
 
 use crate::{
-    DetectError,
+    DetectError, Request,
     guess::profile::{self, Column},
 };
 
@@ -46,6 +46,20 @@ impl Table {
             fields,
             warnings,
         })
+    }
+
+    /// Keeps the earlier turns from being chosen for another role, if the rows have a question that follows
+    /// them. The reader adds them to the prompt as messages.
+    pub(crate) fn set_history_aside(&mut self, request: &Request) {
+        let parts = Parts::detect(&self.rows, &self.fields.names, &RowFormat::default());
+        let (Some(history), Some(_)) = (parts.history, &self.fields.question) else {
+            return;
+        };
+        let mut given = request.question.iter().chain(&request.answer);
+        if !given.any(|names| names.contains(&history)) {
+            self.columns
+                .retain(|column| column.path.split('.').next() != Some(&history));
+        }
     }
 
     pub(crate) fn column(&self, path: &str) -> Option<&Column> {

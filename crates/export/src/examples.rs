@@ -95,6 +95,10 @@ pub(crate) fn held_out(
     let examples = dataset.examples_of(&prompts, run.config(), renderer)?;
     let mut found = Vec::new();
     for ((example, system), prompt) in examples.into_iter().zip(prompts) {
+        // A plain request doesn't give the prompt of a row that has its own template variables.
+        if !example.template_variables.is_empty() {
+            continue;
+        }
         // A run may have no copy of its template, but its evaluations have the tokens
         // that were really used. They don't apply if the row itself has changed.
         let row = recorded.remove(&prompt.id);

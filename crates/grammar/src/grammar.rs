@@ -13,6 +13,12 @@ use crate::GrammarError;
 /// forever.
 const JSON_SPACE: &str = r" |\n{1,2}[ \t]{0,20}";
 
+/// The parser follows at most 2,000 alternatives at once, so more choices than these become one lexeme.
+const MAX_ALTERNATIVES: usize = 1_000;
+/// Longer lists of choices take seconds to compile, or exceed the limits of the lexer.
+const MAX_CHOICES: usize = 20_000;
+const MAX_CHOICE_BYTES: usize = 1_000_000;
+
 /// A constraint that a completion must match.
 ///
 /// The string is the right-hand side of a rule in llguidance's Lark dialect, so grammars can be
@@ -77,8 +83,24 @@ impl Grammar {
                 "at least one choice is required, and no choice may be empty",
             ));
         }
+        let bytes: usize = choices.iter().map(|choice| choice.as_ref().len()).sum();
+        if choices.len() > MAX_CHOICES || bytes > MAX_CHOICE_BYTES {
+            return Err(GrammarError::new(format!(
+                "there are {} choices with {bytes} bytes, but at most {MAX_CHOICES} with {MAX_CHOICE_BYTES} bytes \
+                 are supported; describe them with a regular expression instead",
+                choices.len()
+            )));
+        }
+
         let texts = choices.iter().map(|choice| Self::text(choice.as_ref()).0);
-        Self(texts.collect::<Vec<_>>().join(" | ")).checked()
+        let alternatives = texts.collect::<Vec<_>>().join(" | ");
+        if choices.len() <= MAX_ALTERNATIVES {
+            return Self(alternatives).checked();
+        }
+        Self(format!(
+            "%lark {{\nstart: CHOICE\nCHOICE: {alternatives}\n}}"
+        ))
+        .checked()
     }
 
     pub fn text(text: &str) -> Self {

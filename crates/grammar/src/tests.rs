@@ -223,3 +223,26 @@ fn tokens_that_violate_the_grammar_are_an_error() {
     assert!(grammars.allowed(&grammar, &no, &[257]).is_ok());
     assert!(grammars.allowed(&grammar, &no, &[258]).is_err());
 }
+
+#[test]
+fn thousands_of_choices_work_and_too_many_are_refused() {
+    let model = model();
+    let grammars = GrammarCompiler::new(&model);
+    let prompt = model.tokenizer.encode("</think>").unwrap();
+    // Many of these begin with another one.
+    let choices = |count: u64| {
+        Vec::from_iter((0..count).map(|n| format!("{:x}\"", n * 7919).replace("0\"", "")))
+    };
+    for count in [1_000, 2_500, 20_000] {
+        let choices = choices(count + 1).split_off(1);
+        let grammar = Grammar::choices(&choices).unwrap();
+        for seed in 0..5 {
+            let text = text(&model, &answer(&grammars, &grammar, &prompt, seed));
+            assert!(choices.contains(&text), "{count}: {text}");
+        }
+    }
+    let error = Grammar::choices(&vec!["a"; 100_000])
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("at most 20000"), "{error}");
+}

@@ -323,17 +323,7 @@ impl Inputs {
         let commits = earlier.hub_commits(&config)?;
         commits.apply(&mut config);
         earlier.check_new_commit(&config)?;
-        let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
-        let mut text = tina_model::open_text_in_dialect(&source, earlier.template_dialect())
-            .map_err(model_error(&config))?;
-        if earlier.settings.latest().is_none() {
-            use_context_of_initial_adapter(&mut config, &note);
-        }
-        extend_context(&mut config, &mut text, &note)?;
-        teacher::check(&config, &text)?;
-        if !earlier.has_teacher_of(&config) {
-            teacher::check_added_tokens(&config, &text)?;
-        }
+        let mut text = open_text(&mut config, &earlier, &note)?;
         let base_model = text.clone();
         let renderer = PromptRenderer::new(&config, &mut text)?;
         let fills_teacher_prompt = earlier.fills_teacher_prompt(&config);
@@ -385,6 +375,27 @@ impl Inputs {
             record,
         })
     }
+}
+
+/// Opens the model's tokenizer and config with the run's context, and checks that the teacher fits them.
+fn open_text(
+    config: &mut RunConfig,
+    earlier: &EarlierStart,
+    note: impl Fn(String),
+) -> Result<TextModel, PrepareError> {
+    let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
+    let mut text = tina_model::open_text_in_dialect(&source, earlier.template_dialect())
+        .map_err(model_error(config))?;
+    if earlier.settings.latest().is_none() {
+        use_context_of_initial_adapter(config, &note);
+    }
+    extend_context(config, &mut text, &note)?;
+
+    teacher::check(config, &text)?;
+    if !earlier.has_teacher_of(config) {
+        teacher::check_added_tokens(config, &text)?;
+    }
+    Ok(text)
 }
 
 /// Gives a new run the context that the adapter of `lora.init_from` was trained with, unless its config

@@ -278,3 +278,12 @@ def test_an_object_of_another_revision_is_not_copied(sft, model, tmp_path, monke
 
     assert f"hf:acme/tiny@{'b' * 40}" in (trainer.run_dir / "config.toml").read_text()
     assert not (trainer.run_dir / "inputs/model").exists()
+
+
+def test_modules_that_are_excluded_from_all_layers_get_no_adapter(sft, model, tmp_path) -> None:
+    trainer = sft(ROWS, {"model": model, "peft_config": lora(exclude_modules=["o_proj", "down_proj"])})
+    trainer.train()
+    trainer.save_model(str(tmp_path / "final"))
+    saved = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "final")
+    trained = {name.split(".")[-4] for name, weight in saved.named_parameters() if "lora_B" in name and weight.any()}
+    assert trained == {"q_proj", "k_proj", "v_proj", "gate_proj", "up_proj"}

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tina_rl._output import notify
+from tina_rl._padding import without_padding
 from tina_rl._tokenizer import Tokenizer
 from tina_rl.config import RolloutArguments
 from tina_rl.trainer.tools import Tool
@@ -21,7 +22,8 @@ class PromptEncoder:
             ids = tokenizer.encode(prompt)
         else:
             variables = {"tools": list(tools)} if tools else {}
-            ids = tokenizer.encode_chat(prompt, True, {**variables, **(self._args.chat_template_kwargs or {})})
+            messages = without_padding(prompt, tools)
+            ids = tokenizer.encode_chat(messages, True, {**variables, **(self._args.chat_template_kwargs or {})})
         limit = self._args.max_prompt_length
         if not limit or len(ids) <= limit:
             return ids

@@ -120,6 +120,7 @@ fn command(args: &Args, request: &Request) -> String {
     let repairs = request.repairs.iter();
     options.extend(repairs.map(|repair| ("--repair", Some(repair.as_str().to_owned()))));
     options.extend([
+        ("--encoding", request.encoding.clone()),
         ("--instruction", request.instruction.clone()),
         ("--tools", request.tools.clone()),
         ("--model", (args.model != MODEL).then(|| args.model.clone())),

@@ -138,8 +138,9 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         tools,
         question,
         answer,
-        // The generated file is undamaged.
+        // The generated file is undamaged UTF-8.
         repair: Vec::new(),
+        encoding: None,
         ..args.clone()
     })
 }

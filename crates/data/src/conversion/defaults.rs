@@ -7,7 +7,7 @@ use super::{
     choices::{ChoiceAnswer, Choices},
     decisions,
     format::RowFormat,
-    parts::Parts,
+    parts::{Parts, VARIABLE_FIELDS},
     tools::{ToolReader, is_dialogue},
 };
 use crate::{
@@ -28,15 +28,20 @@ impl RowFormat {
             return format;
         }
         if !sample.is_empty() {
-            fields.complete(&mut format);
+            fields.complete(&mut format, sample);
         }
+        if format.options.whole_rows && format.is_chat {
+            format.parts.variables = VARIABLE_FIELDS.map(str::to_owned).to_vec();
+            format.parts.variables.retain(|name| fields.has(name));
+        }
+        let all_kinds = fields.with_rare_rows(sample);
 
         // A record can look like a tool call, but a task with its own metrics knows what it is.
         let has_own_targets = format.task.is_some_and(TaskName::has_own_metrics);
         format.tools = if has_own_targets || !format.question_fields.is_empty() {
             None
         } else {
-            ToolReader::detect(sample, &format)
+            ToolReader::detect(&all_kinds, &format)
         };
         if format.tools.is_some() {
             return format;
@@ -44,7 +49,7 @@ impl RowFormat {
 
         let mut are_labels = false;
         if format.options.context_fields {
-            format.parts = Parts::detect(sample, &fields.names, &format);
+            format.parts = Parts::detect(&all_kinds, &fields.names, &format);
             let names = format.class_names(fields);
             // Single-character class names are choice letters, not labels.
             are_labels = names.iter().any(|name| name.len() > 1);
@@ -63,6 +68,13 @@ impl RowFormat {
             .collect();
         format.comma = CommaStyle::detect(references.iter().map(String::as_str));
 
+        // A late row with a wrong answer is a bad row, and no reason to doubt the choices of the first ones.
+        let has_choices = |row| Choices::find(row, format.options).is_some();
+        let sample = if all_kinds.len() == sample.len() || sample.iter().any(has_choices) {
+            sample
+        } else {
+            &all_kinds
+        };
         if !has_own_targets && format.may_have_choices(sample) {
             format.choice_answer = if are_labels {
                 None
@@ -130,9 +142,10 @@ impl ToolReader {
         if !format.options.tool_calls || !format.is_chat {
             return None;
         }
+        let mut values = rows.iter().flat_map(Row::values);
+        let has_dialogue = values.any(|value| is_dialogue(value, format.options));
         let Some(reader) = &format.tools else {
-            let mut values = rows.iter().flat_map(Row::values);
-            return values.any(is_dialogue).then(|| Self {
+            return has_dialogue.then(|| Self {
                 options: format.options,
                 ..Self::default()
             });
@@ -145,9 +158,8 @@ impl ToolReader {
         let fields = [&*format.question_field, &*format.answer_field];
         let has_calls = |row| reader.read(row, fields).is_ok_and(|row| row.has_calls);
         // Also accept rows whose tool calls fail to parse, so that the user sees the parse error.
-        let fits = !reader.given.functions().is_empty()
-            || rows.iter().any(has_calls)
-            || rows.iter().flat_map(Row::values).any(is_dialogue);
+        let fits =
+            has_dialogue || !reader.given.functions().is_empty() || rows.iter().any(has_calls);
         fits.then_some(reader)
     }
 }

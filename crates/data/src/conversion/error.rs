@@ -4,7 +4,7 @@ use serde_json::Value;
 use tina_grammar::GrammarError;
 use tina_reward::task::TargetError;
 
-use super::{tokenized::TokenizedRowError, tools::ToolError};
+use super::{marks::MarkError, tokenized::TokenizedRowError, tools::ToolError};
 use crate::{
     formats::{conversation::ConversationError, error::MalformedRow},
     rows::{Row, shown},
@@ -18,6 +18,14 @@ pub enum ExampleError {
     Tools(#[from] ToolError),
     #[error(transparent)]
     Tokenized(#[from] TokenizedRowError),
+    #[error(transparent)]
+    Marks(#[from] MarkError),
+    #[error("field {name:?} must be {wanted}; it is {}", shown(.value))]
+    Variables {
+        name: String,
+        wanted: &'static str,
+        value: Box<Value>,
+    },
     #[error(
         "no reward applies to this row; change a reward's filter, or leave the row out with \
          data.filter"

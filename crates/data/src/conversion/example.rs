@@ -15,6 +15,7 @@ use super::{
     cells::prompt_text,
     choices::{ChoiceAnswer, Choices},
     error::{ExampleError, FieldError},
+    marks::ReplyMarks,
     markup,
     speakers::dialogue_messages,
     target,
@@ -44,6 +45,12 @@ pub struct Example {
     /// The system message and the messages before the question, for multi-turn examples.
     pub earlier: Vec<ChatMessage>,
     pub answer: ReferenceAnswer,
+    /// The only reference answer as it is written, if `answer` has respelled it, as it does a JSON list.
+    pub target: Option<String>,
+    /// Says for each earlier reply whether SFT trains on it. It is empty if the row masks none.
+    pub reply_mask: Vec<bool>,
+    /// The row's own variables for the chat template, which override the config's.
+    pub template_variables: Row,
     /// The reasoning that leads to the answer, unless that has it in its own text.
     pub reasoning: Option<String>,
     /// Whether an earlier assistant message has reasoning.
@@ -73,17 +80,29 @@ impl Example {
         joined(self.reasoning.as_deref(), self.answer.each()[0].text())
     }
 
-    /// Returns the earlier replies together with their reasoning, if any of them has some.
+    /// Whether earlier replies may need sequences of their own, for their reasoning or because others are masked.
+    pub(crate) fn may_split(&self) -> bool {
+        self.has_earlier_reasoning || !self.reply_mask.is_empty()
+    }
+
+    /// Returns the earlier replies that aren't masked, each with its index in [`Self::history`].
+    pub(crate) fn trained_replies(&self) -> impl Iterator<Item = (usize, &ChatMessage)> {
+        let mut mask = self.reply_mask.iter();
+        self.history()
+            .iter()
+            .enumerate()
+            .filter(move |(_, message)| {
+                message.role == ChatRole::Assistant && mask.next() != Some(&false)
+            })
+    }
+
+    /// Returns the earlier replies together with their reasoning, if they may need sequences of their own.
     pub fn earlier_whole_replies(&self) -> Vec<Cow<'_, str>> {
-        if !self.has_earlier_reasoning {
+        if !self.may_split() {
             return Vec::new();
         }
-        let replies = self
-            .history()
-            .iter()
-            .filter(|message| message.role == ChatRole::Assistant);
-        replies
-            .map(|reply| joined(reply.reasoning.as_deref(), reply.text()))
+        self.trained_replies()
+            .map(|(_, reply)| joined(reply.reasoning.as_deref(), reply.text()))
             .collect()
     }
 }
@@ -102,9 +121,8 @@ pub fn read_example(
     let example = match &format.tools {
         _ if format.is_task => task(row),
         _ if format.is_tokenized => tokenized(row, format)?,
-        Some(tools) => with_tools(row, format, tools)?,
         None if format.task == Some(TaskName::Document) => document(row, format)?,
-        None => without_tools(&*with_messages(row, format)?, format)?,
+        _ => chat(row, format)?,
     };
     let keeps_row = format.keep_row || format.is_task || format.is_tokenized;
     let has_reasoning = |message| reasoning_of(message).is_some();
@@ -116,6 +134,28 @@ pub fn read_example(
         row: keeps_row.then(|| format.column_types.kept_row(row).into()),
         ..example
     })
+}
+
+/// Reads a question or a conversation, with what the row says about its own training.
+fn chat(row: &Row, format: &RowFormat) -> Result<Example, ExampleError> {
+    let mut row = format.content(row);
+    let mut marks = Ok(ReplyMarks::default());
+    if format.options.whole_rows {
+        marks = ReplyMarks::read(&mut row, format);
+    }
+    let mut example = match &format.tools {
+        Some(tools) => with_tools(&row, format, tools)?,
+        None => without_tools(&*with_messages(&row, format)?, format)?,
+    };
+
+    match marks.and_then(|marks| marks.before_target(&example)) {
+        Ok(mask) => example.reply_mask = mask,
+        Err(error) if format.needs_answer => return Err(error.into()),
+        // Without SFT, no reply of the row is trained on.
+        Err(_) => {}
+    }
+    example.template_variables = format.parts.template_variables(&row)?;
+    Ok(example)
 }
 
 /// Reads a row's target for a task to recognize. Returns `None` if the row has no input.
@@ -156,13 +196,23 @@ fn document(row: &Row, format: &RowFormat) -> Result<Example, ExampleError> {
     let whole = required(row, name, "data.question_field", |value| {
         Ok(question(value))
     })?;
-    let whole = whole.trim();
+    let words = whole.trim();
+    let whole = if format.options.whole_rows {
+        &whole
+    } else {
+        words
+    };
+    let indentation = whole.len() - whole.trim_start().len();
     // Chinese and Japanese have no spaces, so a long first word is cut after one character.
-    let word = whole
-        .split_once(char::is_whitespace)
-        .filter(|(word, _)| word.len() <= MAX_WORD_BYTES);
-    let (start, rest) = word.unwrap_or_else(|| whole.split_at(whole.ceil_char_boundary(1)));
-    if rest.is_empty() {
+    let word = words
+        .find(char::is_whitespace)
+        .filter(|length| *length <= MAX_WORD_BYTES);
+    let (start, mut rest) =
+        whole.split_at(indentation + word.unwrap_or(words.ceil_char_boundary(1)));
+    if !format.options.whole_rows {
+        rest = rest.strip_prefix(char::is_whitespace).unwrap_or(rest);
+    }
+    if rest.trim().is_empty() {
         return Err(ExampleError::ShortDocument { name: name.clone() });
     }
     Ok(Example {
@@ -251,12 +301,18 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, ExampleError>
         Some(name) => grammar(row, name)?,
         None => String::new(),
     };
+    let answer = ReferenceAnswer::any_of(&references, format.comma);
+    let target = match &references[..] {
+        [only] if format.options.whole_rows && only != answer.text() => Some(only.clone()),
+        _ => None,
+    };
     Ok(Example {
         earlier,
         question,
         reasoning: target::reasoning(row, format),
         grammar,
-        answer: ReferenceAnswer::any_of(&references, format.comma),
+        answer,
+        target,
         prompt,
         ..Example::default()
     })

@@ -1,6 +1,9 @@
 //! Finds the defaults of `data.question_field` and `data.answer_field` in a sample of rows.
 
-use std::collections::BTreeMap;
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, HashMap, HashSet},
+};
 
 use serde_json::Value;
 
@@ -42,6 +45,8 @@ pub struct Fields {
     pub labels: BTreeMap<String, Vec<String>>,
     /// The class names of each field that stores lists of such labels.
     pub list_labels: BTreeMap<String, Vec<String>>,
+    /// The rows after the sample that are the first to have some field, or some kind of value in it.
+    rare_rows: Vec<Row>,
 }
 
 impl Fields {
@@ -51,17 +56,19 @@ impl Fields {
     }
 
     /// Like [`Fields::from_rows`], but with the given options.
-    pub(crate) fn from_rows_as(rows: &[Row], options: &'static ReaderOptions) -> Self {
-        let mut names: Vec<String> = Vec::new();
-        for name in rows.iter().flat_map(Row::keys) {
-            if !names.contains(name) {
-                names.push(name.clone());
-            }
-        }
+    pub fn from_rows_as(rows: &[Row], options: &'static ReaderOptions) -> Self {
+        let mut seen = HashSet::new();
+        let names = rows.iter().flat_map(Row::keys);
+        let names = Vec::from_iter(names.filter(|name| seen.insert(*name)).cloned());
 
+        // Of two names that are spelled alike, the first one stays in the map.
+        let spellings = names
+            .iter()
+            .rev()
+            .map(|name| (normalize_name(name), &**name));
         let search = FieldSearch {
             rows,
-            names: &names,
+            spellings: spellings.collect(),
             options,
         };
         let mut question = search.question();
@@ -86,6 +93,23 @@ impl Fields {
         }
     }
 
+    /// Adds the fields of later rows. Those don't replace a question or an answer that the sample has.
+    pub(crate) fn add_rare_rows(&mut self, rare: Vec<Row>, sample: &[Row], format: &RowFormat) {
+        self.rare_rows = rare;
+        let all = Self::from_rows_as(&self.with_rare_rows(sample), format.options);
+        self.names = all.names;
+        self.question = self.question.take().or(all.question);
+        self.answer = self.answer.take().or(all.answer);
+    }
+
+    /// Returns a row of each kind that the source has.
+    pub(crate) fn with_rare_rows<'a>(&self, sample: &'a [Row]) -> Cow<'a, [Row]> {
+        if self.rare_rows.is_empty() {
+            return sample.into();
+        }
+        [sample, &self.rare_rows].concat().into()
+    }
+
     /// Returns whether the dataset has a field named `path`. For a nested path such as
     /// `extra.answer`, having the top-level field `extra` is enough.
     pub(crate) fn has(&self, path: &str) -> bool {
@@ -95,12 +119,12 @@ impl Fields {
 
     /// Replaces the default question and answer fields in `format` with the detected ones, if the
     /// source lacks the default fields.
-    pub(crate) fn complete(&self, format: &mut RowFormat) {
+    pub(crate) fn complete(&self, format: &mut RowFormat, sample: &[Row]) {
         let has_parts = format.options.context_fields;
         let lacks = |name: &str, found: &Option<String>| {
             let within = found.as_ref().and_then(|found| found.strip_prefix(name));
             let is_nested = within.is_some_and(|rest| rest.starts_with('.'));
-            is_nested && has_parts || !self.names.iter().any(|own| own == name)
+            is_nested && has_parts || !sample.iter().any(|row| row.contains_key(name))
         };
         let default = RowFormat::default();
         let field = &format.question_field;
@@ -134,7 +158,8 @@ impl Fields {
 /// Looks for fields with the usual names and fitting values in a sample of rows.
 struct FieldSearch<'a> {
     rows: &'a [Row],
-    names: &'a [String],
+    /// The dataset's names by their normalized form.
+    spellings: HashMap<String, &'a str>,
     options: &'a ReaderOptions,
 }
 
@@ -194,12 +219,8 @@ impl FieldSearch<'_> {
     /// the dataset spells it.
     fn find(&self, candidates: &str, excluded: Option<&str>, fits: ValueTest) -> Option<String> {
         for candidate in candidates.split(' ') {
-            let normalized = normalize_name(candidate);
-            let spelled = self
-                .names
-                .iter()
-                .find(|name| normalize_name(name) == normalized);
-            let name = spelled.map_or(candidate, String::as_str);
+            let spelled = self.spellings.get(&normalize_name(candidate));
+            let name = spelled.copied().unwrap_or(candidate);
             if excluded != Some(name) && self.any_value(name, fits) {
                 return Some(name.to_owned());
             }

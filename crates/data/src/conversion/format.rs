@@ -1,17 +1,31 @@
 //! Describes how rows are filtered and mapped to examples.
 
+use std::{borrow::Cow, collections::BTreeSet};
+
+use serde_json::Value;
 use tina_config::Answers;
 use tina_reward::{CommaStyle, task::TaskName};
 
 use super::{
     choices::{ChoiceAnswer, Choices},
     column_types::ColumnTypes,
+    marks::MARKS,
+    padding::without_padding,
     parts::Parts,
-    tools::ToolReader,
+    tools::{self, ToolList, ToolReader},
 };
 use crate::{
-    Filter, PromptTemplate, ReaderOptions, Repairs, RowReward, formats::field_names::IDS, rows::Row,
+    Filter, PromptTemplate, ReaderOptions, Repairs, RowReward,
+    formats::{
+        conversation::{main_keys, raw_messages},
+        field_names::IDS,
+        reasoning::REASONING_KEYS,
+    },
+    rows::{Row, field},
 };
+
+/// The keys of a message that function calling reads.
+const CALL_KEYS: [&str; 3] = ["tool_calls", "function_call", "tool_call_id"];
 
 /// Selects the fields of a row, the templates that build the prompt from them, and the row filters.
 /// A field may be a nested path, such as `extra.answer` or `choices.0`.
@@ -76,6 +90,8 @@ pub struct RowFormat {
     pub keep_row: bool,
     /// The types that the cells of a table have in that row. They are detected from all rows.
     pub column_types: ColumnTypes,
+    /// Whether the files give each nested object the keys of all others, as Parquet does.
+    pub is_padded: bool,
     /// Whether rows are environment tasks, which are used unchanged and need no question or answer.
     pub is_task: bool,
     /// Whether rows hold token ids instead of a question.
@@ -115,6 +131,7 @@ impl Default for RowFormat {
             answers: Answers::Any,
             keep_row: false,
             column_types: ColumnTypes::default(),
+            is_padded: false,
             is_task: false,
             is_tokenized: false,
         }
@@ -136,6 +153,19 @@ impl RowFormat {
     pub(crate) fn needs_answer_in(&self, row: &Row) -> bool {
         let mut rewards = self.rewards.iter();
         self.needs_answer || rewards.any(|reward| reward.needs_answer && reward.applies_to(row))
+    }
+
+    /// Returns a row without its padding. Function calling removes that itself, because it knows the schemas.
+    pub(crate) fn content<'a>(&self, row: &'a Row) -> Cow<'a, Row> {
+        if !self.is_padded || self.tools.is_some() {
+            return Cow::Borrowed(row);
+        }
+        let content = |value: &Value| without_padding(value.clone(), &ToolList::default());
+        Cow::Owned(
+            row.iter()
+                .map(|(name, value)| (name.clone(), content(value)))
+                .collect(),
+        )
     }
 
     /// Returns the fields that the question is read from.
@@ -184,11 +214,8 @@ impl RowFormat {
         wanted.map(str::to_owned).collect()
     }
 
-    /// Returns the fields that are used in neither the prompt nor the reference answer.
+    /// Returns the fields of rows and messages that are used in neither the prompt nor the reference answer.
     pub(crate) fn unused_fields(&self, sample: &[Row], names: &[String]) -> Vec<String> {
-        if self.tools.is_some() {
-            return Vec::new();
-        }
         let are_in_prompt = self.choice_answer.is_some() && self.template.has_question();
         let choices = if are_in_prompt {
             sample
@@ -197,7 +224,17 @@ impl RowFormat {
         } else {
             None
         };
-        let used: Vec<&str> = self.used().collect();
+        let mut used: Vec<&str> = self.used().collect();
+        if self.tools.is_some() {
+            let fields = [&*self.question_field, &*self.answer_field];
+            used.extend(
+                sample
+                    .iter()
+                    .flat_map(|row| tools::used_fields(row, fields)),
+            );
+        }
+        used.sort_unstable();
+        used.dedup();
         let is_used = |name: &String| {
             let within = |path: &&str| *path == name || path.split('.').next() == Some(name);
             used.iter().any(within)
@@ -206,7 +243,26 @@ impl RowFormat {
                     .as_ref()
                     .is_some_and(|own| own.fields.contains(name))
         };
-        let others = names.iter().filter(|name| !is_used(name));
-        others.cloned().collect()
+        let mut unused = Vec::from_iter(names.iter().filter(|name| !is_used(name)).cloned());
+        for name in &used {
+            let values = sample.iter().filter_map(|row| field(row, name));
+            let keys = BTreeSet::from_iter(values.flat_map(|value| unused_message_keys(&value)));
+            unused.extend(keys.iter().map(|key| format!("{name}.*.{key}")));
+        }
+        unused
     }
+}
+
+fn unused_message_keys(conversation: &Value) -> Vec<String> {
+    let known = [&MARKS[..], &REASONING_KEYS, &CALL_KEYS].concat();
+    let mut unused = Vec::new();
+    for message in raw_messages(conversation).unwrap_or_default().iter() {
+        let main = main_keys(message);
+        for (key, value) in message.as_object().into_iter().flatten() {
+            if !value.is_null() && !main.contains(&Some(key)) && !known.contains(&&**key) {
+                unused.push(key.clone());
+            }
+        }
+    }
+    unused
 }

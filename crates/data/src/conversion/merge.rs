@@ -4,15 +4,16 @@ use std::collections::HashMap;
 
 use tina_reward::{CommaStyle, ReferenceAnswer, task::TaskName};
 
-use crate::Example;
+use crate::{Example, rows::Row};
 
 /// Merges examples that have the same prompt into the first of them.
 pub(crate) fn merge(examples: Vec<Example>, task: TaskName, comma: CommaStyle) -> Vec<Example> {
-    let mut places: HashMap<Vec<String>, usize> = HashMap::new();
+    let mut places: HashMap<(Vec<String>, Row), usize> = HashMap::new();
     let mut merged: Vec<(Example, Vec<ReferenceAnswer>)> = Vec::new();
     for example in examples {
         let turns = example.earlier.iter().map(|turn| turn.text().to_owned());
-        let key = turns.chain([example.prompt.clone()]).collect();
+        let texts = turns.chain([example.prompt.clone()]).collect();
+        let key = (texts, example.template_variables.clone());
         let place = *places.entry(key).or_insert(merged.len());
         match merged.get_mut(place) {
             Some((_, others)) => others.push(example.answer),
@@ -29,6 +30,7 @@ pub(crate) fn merge(examples: Vec<Example>, task: TaskName, comma: CommaStyle) -
                 .map(|answer| answer.text().to_owned())
                 .filter(|text| !text.is_empty());
             example.answer = ReferenceAnswer::any_of(&task.task().merge(texts.collect()), comma);
+            example.target.take_if(|_| example.answer.each().len() > 1);
         }
         example
     };

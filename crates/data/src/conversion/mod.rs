@@ -12,7 +12,7 @@
 //!   function calling, `code` programming problems, and `decisions` annotation exports.
 //! - `tokenized` reads rows that are already tokenized, whose labels give an `sft_example`.
 //! - `row_reward` says what the rewards need of a row, and `column_types` which types its cells have for them.
-//! - `error` says why a row isn't an example.
+//! - `marks` says which replies are trained on, `padding` removes a table's nulls, and `error` says why a row isn't an example.
 
 pub(crate) mod cells;
 pub(crate) mod choices;
@@ -25,9 +25,11 @@ pub(crate) mod example;
 pub(crate) mod fields;
 pub(crate) mod filter;
 pub(crate) mod format;
+pub(crate) mod marks;
 pub(crate) mod markup;
 pub(crate) mod merge;
 pub(crate) mod nested;
+pub(crate) mod padding;
 pub(crate) mod part_fields;
 pub(crate) mod parts;
 pub(crate) mod row_reward;

@@ -64,6 +64,7 @@ impl Parts {
             history: histories
                 .into_iter()
                 .find(|name| has_turns(sample, name, format)),
+            variables: format.parts.variables.clone(),
             media: unused.into_iter().filter(|name| is_media(name)).collect(),
         }
     }

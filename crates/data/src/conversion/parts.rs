@@ -5,7 +5,7 @@ use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
 
 use super::{
-    cells::{prompt_text, tokens},
+    cells::{parsed, prompt_text, tokens},
     error::ExampleError,
 };
 use crate::{
@@ -19,6 +19,9 @@ use crate::{
 const NESTED: &str = "contexts sentences paragraphs passage_text text";
 /// The image placeholder of multimodal datasets.
 const IMAGE_MARK: &str = "<image>";
+/// verl's field for the only template variable that it reads from a row.
+const THINKING: &str = "enable_thinking";
+pub(super) const VARIABLE_FIELDS: [&str; 2] = [THINKING, "chat_template_kwargs"];
 
 /// The fields of a source that are included in the prompt along with the question.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +31,9 @@ pub struct Parts {
     /// The field that is appended to an instruction.
     pub(crate) input: Option<String>,
     pub(super) system: Option<String>,
-    pub(super) history: Option<String>,
+    pub history: Option<String>,
+    /// Fields with the row's own variables for the chat template.
+    pub(super) variables: Vec<String>,
     /// Fields with images, video or audio.
     pub(super) media: Vec<String>,
 }
@@ -38,7 +43,8 @@ impl Parts {
     pub(crate) fn fields(&self) -> impl Iterator<Item = &String> {
         let others = [&self.input, &self.system, &self.history];
         let others = others.into_iter().flatten();
-        self.contexts.iter().chain(others).chain(&self.media)
+        let last = self.variables.iter().chain(&self.media);
+        self.contexts.iter().chain(others).chain(last)
     }
 
     /// Returns the fields that are included in the prompt.
@@ -92,6 +98,33 @@ impl Parts {
             conversation.earlier.insert(0, ChatMessage::system(system));
         }
         Ok(conversation)
+    }
+
+    /// Returns the row's own variables for the chat template. A table has them as text, or as null.
+    pub(super) fn template_variables(&self, row: &Row) -> Result<Row, ExampleError> {
+        let mut variables = Row::new();
+        for name in &self.variables {
+            let value = parsed(row.get(name).cloned().unwrap_or_default());
+            let switch = text(&value).and_then(|text| text.to_lowercase().parse::<bool>().ok());
+            match (value, switch) {
+                (value, _) if value.is_null() || value == "" => {}
+                (_, Some(on)) if name == THINKING => variables.extend([(name.clone(), on.into())]),
+                (Value::Object(own), _) if name != THINKING => variables.extend(own),
+                (value, _) => {
+                    return Err(ExampleError::Variables {
+                        name: name.clone(),
+                        wanted: if name == THINKING {
+                            "true or false"
+                        } else {
+                            "an object"
+                        },
+                        value: Box::new(value),
+                    });
+                }
+            }
+        }
+        variables.retain(|_, value| !value.is_null());
+        Ok(variables)
     }
 
     /// Returns the field or the placeholder that shows that a row has media.

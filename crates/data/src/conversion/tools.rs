@@ -14,6 +14,7 @@ mod parts;
 mod schema;
 
 use std::{
+    borrow::Cow,
     collections::HashMap,
     hash::{Hash, Hasher},
     sync::{Arc, Mutex, PoisonError},
@@ -24,7 +25,7 @@ use serde_json::Value;
 use tina_config::RunConfig;
 use tina_model_files::ChatMessage;
 
-use super::traces::reasoning_of;
+use super::{padding::without_padding, traces::reasoning_of};
 use crate::{
     DataError, ReaderOptions,
     formats::object::{cell, typed_cell},
@@ -157,6 +158,14 @@ impl ToolReader {
         }
     }
 
+    /// JSON that was converted from a table keeps the padding, so that is removed whatever the file's format.
+    fn content(&self, value: &Value, tools: &ToolList) -> Value {
+        if self.options.whole_rows {
+            return without_padding(value.clone(), tools);
+        }
+        value.clone()
+    }
+
     fn shared(&self, value: &Value) -> Result<Arc<ToolList>, ToolListError> {
         let text = match value {
             Value::String(text) => text.clone(),
@@ -166,7 +175,7 @@ impl ToolReader {
         if let Some(list) = known().get(&text) {
             return Ok(list.clone());
         }
-        let list = Arc::new(ToolList::read(value)?);
+        let list = Arc::new(ToolList::read(&self.content(value, &ToolList::default()))?);
         let mut known = known();
         if known.len() >= MAX_LISTS {
             known.clear();
@@ -197,21 +206,21 @@ impl ToolReader {
     /// Parses a row. `fields` are the preferred names of the question field and the answer field.
     pub(crate) fn read(&self, row: &Row, fields: [&str; 2]) -> Result<ToolRow, ToolError> {
         let [question, answer] = fields;
-        let find = |name: &str, others: &[&str]| {
-            let mut names = std::iter::once(name).chain(others.iter().copied());
-            names.find_map(|name| Some((name.to_owned(), field(row, name)?.into_owned())))
-        };
         let (question, conversation) =
-            find(question, &QUESTIONS).ok_or(ToolError::NoConversation)?;
-        let mut dialogue = Dialogue::read(&conversation, self.options)?;
+            find(row, question, &QUESTIONS).ok_or(ToolError::NoConversation)?;
+        let listed = self.tools_for_row(row, None)?;
+        let mut dialogue = Dialogue::read(&self.content(&conversation, &listed), self.options)?;
         if let Some(system) = system_message(row) {
             dialogue.add_system(&system);
         }
-        let tools = self.tools_for_row(row, dialogue.take_tools())?;
+        let tools = match dialogue.take_tools() {
+            None => listed,
+            from_system => self.tools_for_row(row, from_system)?,
+        };
         let (mut messages, mut last) = dialogue.finish(&tools, self.options)?;
-        let explicit_answer = match find(answer, &ANSWERS) {
+        let explicit_answer = match find(row, answer, &ANSWERS) {
             Some((name, value)) if name != question => {
-                TargetResponse::read(&value, &tools, self.options)?
+                TargetResponse::read(&self.content(&value, &tools), &tools, self.options)?
             }
             _ => None,
         };
@@ -240,6 +249,19 @@ impl ToolReader {
             chat: ToolChat { tools, messages },
         })
     }
+}
+
+/// Returns the name and the value of a row's field `name`, or else of the first of `others` that it has.
+fn find<'a>(row: &'a Row, name: &'a str, others: &[&'a str]) -> Option<(&'a str, Cow<'a, Value>)> {
+    let mut names = std::iter::once(name).chain(others.iter().copied());
+    names.find_map(|name| Some((name, field(row, name)?)))
+}
+
+/// Returns the fields that [`ToolReader::read`] uses.
+pub(super) fn used_fields<'a>(row: &'a Row, [question, answer]: [&'a str; 2]) -> Vec<&'a str> {
+    let found = [find(row, question, &QUESTIONS), find(row, answer, &ANSWERS)];
+    let names = found.into_iter().flatten().map(|(name, _)| name);
+    names.chain(TOOLS).chain(SYSTEM).collect()
 }
 
 /// Returns the reasoning that a reply's reference answer lacks. That of tool calls has no text.
@@ -304,14 +326,14 @@ fn system_message(row: &Row) -> Option<String> {
     }
 }
 
-fn has_calls(message: &Value) -> bool {
-    message["tool_calls"].is_array()
-}
-
-/// Returns whether a value is a conversation with structured tool calls, in the format of OpenAI or
-/// LLaMA-Factory or as content parts.
-pub(super) fn is_dialogue(value: &Value) -> bool {
-    let is_call = |turn: &Value| has_calls(turn) || turn["from"] == "function_call";
+/// Returns whether a value is a conversation with structured tool calls, in the format of OpenAI,
+/// LLaMA-Factory or ms-swift, or as content parts.
+pub(super) fn is_dialogue(value: &Value, options: &ReaderOptions) -> bool {
+    let is_call = |turn: &Value| {
+        turn["tool_calls"].is_array()
+            || turn["from"] == "function_call"
+            || options.whole_rows && turn["role"] == "tool_call"
+    };
     let is_turn = |turn: &Value| turn["role"].is_string() || turn["from"].is_string();
     let turns = value.as_array().into_iter().flatten();
     let turns: Vec<Value> = turns.flat_map(parts::plain).collect();

@@ -13,14 +13,19 @@ use crate::{
     rows::{Row, field},
 };
 
-/// The reasoning of an example that is in neither its prompt nor its reference answer. Runs store
+/// What SFT needs of an example that is in neither its prompt nor its reference answer. Runs store
 /// it as JSON with these field names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Traces {
     /// The reasoning that leads to the first reference answer.
     pub(crate) reasoning: Option<String>,
     /// With `sft.all_turns`, all earlier replies if the chat template drops the reasoning of any.
     pub(crate) earlier_replies: Vec<EarlierReply>,
+    /// Whether the row masks some earlier replies, so that only `earlier_replies` are trained on.
+    pub(crate) has_masked_replies: bool,
+    /// See [`crate::Example::target`].
+    pub(crate) target: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,9 +42,17 @@ impl Traces {
             .earlier_replies
             .iter()
             .map(|reply| reasoning_of(&reply.message));
-        for text in earlier.chain([self.reasoning.as_deref()]).flatten() {
+        let own = [self.reasoning.as_deref(), self.target.as_deref()];
+        for text in earlier.chain(own).flatten() {
             bytes.extend((text.len() as u64).to_le_bytes());
             bytes.extend(text.as_bytes());
+        }
+        if self.has_masked_replies {
+            let places = self
+                .earlier_replies
+                .iter()
+                .map(|reply| reply.prompt.len() as u64);
+            bytes.extend(places.chain([u64::MAX]).flat_map(u64::to_le_bytes));
         }
     }
 }

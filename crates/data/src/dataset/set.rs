@@ -100,9 +100,10 @@ pub struct Dataset {
     seed: u64,
     shuffle: bool,
     batch_sizes: BatchSizes,
-    options: &'static ReaderOptions,
+    pub(super) options: &'static ReaderOptions,
     /// Whether the rows are already tokenized, and so may hold SFT targets as labels.
     is_tokenized: bool,
+    are_documents: bool,
 }
 
 impl Dataset {
@@ -501,6 +502,11 @@ impl Dataset {
                 bytes.extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
                 bytes.extend((reference.len() as u64).to_le_bytes());
                 bytes.extend(reference.as_bytes());
+                // Other options may give the same text, but SFT then changes its whitespace.
+                if self.options.whole_rows && (self.are_documents || reference.trim() != reference)
+                {
+                    bytes.push(b' ');
+                }
                 if let Some(traces) = self.prompts.traces(*number) {
                     traces.write_for_digest(&mut bytes);
                 }

@@ -11,11 +11,11 @@ use std::collections::HashMap;
 use tina_config::{ExampleSource, RunConfig};
 use tina_model_files::{ChatMessage, TextModel};
 use tina_reply::ReplyStart;
-use tina_reward::ReferenceAnswer;
+use tina_reward::task::TaskName;
 
 use self::error::SftTargetError;
 use crate::{
-    DataError, Dataset, Prompt,
+    DataError, Dataset, Prompt, ReaderOptions,
     conversion::{
         sft_example::{SftExample, SftSequence},
         tokenized::TokenizedRow,
@@ -53,7 +53,7 @@ pub fn sft_schedule(
     data: &Dataset,
     own: &HashMap<Vec<u32>, SftExample>,
 ) -> Result<SftSchedule, DataError> {
-    let writer = TargetWriter::new(config, model);
+    let writer = TargetWriter::new(config, model, data.options);
     let mut schedule = SftSchedule::default();
     for step in 1..=config.stage_schedule().offline_steps() {
         let mut examples = Vec::new();
@@ -101,17 +101,19 @@ fn dropped_reasoning_warning(id: &str) -> String {
 struct TargetWriter<'a> {
     config: &'a RunConfig,
     model: &'a TextModel,
+    options: &'a ReaderOptions,
     format: ReplyWriter<'a>,
     /// The text before each assistant message, if earlier messages are trained on too.
     reply_header: Option<String>,
 }
 
 impl<'a> TargetWriter<'a> {
-    fn new(config: &'a RunConfig, model: &'a TextModel) -> Self {
+    fn new(config: &'a RunConfig, model: &'a TextModel, options: &'a ReaderOptions) -> Self {
         let chat = model.chat.as_ref();
         Self {
             config,
             model,
+            options,
             format: ReplyWriter::new(model, config.reasoning_mode()),
             reply_header: if config.sft.all_turns {
                 chat.and_then(turns::reply_header)
@@ -137,8 +139,9 @@ impl<'a> TargetWriter<'a> {
             });
         }
 
+        let is_split = prompt.traces.has_masked_replies || !example.separate.is_empty();
         match &self.reply_header {
-            Some(header) if example.separate.is_empty() => Ok(turns::with_earlier_replies(
+            Some(header) if !is_split => Ok(turns::with_earlier_replies(
                 example, prompt, header, self.model,
             )?),
             _ => Ok(example),
@@ -148,7 +151,8 @@ impl<'a> TargetWriter<'a> {
     /// Returns the message with which the model should respond to a prompt in a step.
     fn reply(&self, prompt: &Prompt, step: u64) -> Result<ChatMessage, SftTargetError> {
         if let Some(field) = &self.config.sft.solution_field {
-            let mut reply = reference_message(&solution(prompt, field)?, self.model);
+            let solution = strip_gsm8k_markup(self.as_trained(&solution(prompt, field)?));
+            let mut reply = reference_message(&solution, self.model);
             // Any other reasoning belongs to the message that the solution replaces.
             if has_reasoning_field(self.config) {
                 reply.reasoning.clone_from(&prompt.traces.reasoning);
@@ -165,14 +169,44 @@ impl<'a> TargetWriter<'a> {
         } else {
             &prompt.reference
         };
+        let text = prompt.traces.target.as_deref().unwrap_or(reference.text());
+        if text.trim().is_empty() {
+            return Err(SftTargetError::NoAnswer);
+        }
         Ok(ChatMessage {
             reasoning: prompt.traces.reasoning.clone(),
-            ..reference_message(answer(reference)?, self.model)
+            ..reference_message(self.as_trained(text), self.model)
         })
     }
 
+    /// Removes the whitespace at either end of a target only if the chat template would.
+    fn as_trained<'t>(&self, mut text: &'t str) -> &'t str {
+        if !self.options.whole_rows {
+            return text.trim();
+        }
+        let Some(chat) = &self.model.chat else {
+            return text;
+        };
+        let render = |text: &str| {
+            let turns = [ChatMessage::user("?"), ChatMessage::assistant(text)];
+            chat.render(&turns, false).ok()
+        };
+        for trim in [str::trim_start, str::trim_end] {
+            if trim(text) != text && render(trim(text)) == render(text) {
+                text = trim(text);
+            }
+        }
+        text
+    }
+
     fn target(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>, SftTargetError> {
-        let tokens = self.format.target_tokens(prompt, reply)?;
+        // A document goes on where its prompt was cut off, so nothing may come between them.
+        let is_document = self.config.data.task == Some(TaskName::Document);
+        let tokens = if is_document && self.options.whole_rows && self.model.chat.is_none() {
+            self.format.encode_turn(reply.text())?
+        } else {
+            self.format.target_tokens(prompt, reply)?
+        };
         self.check_length(tokens.len())?;
         Ok(tokens)
     }
@@ -212,20 +246,12 @@ fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, SftTargetError> {
     example.ok_or(SftTargetError::NoLabels)
 }
 
-fn answer(reference: &ReferenceAnswer) -> Result<&str, SftTargetError> {
-    match reference.text().trim() {
-        "" => Err(SftTargetError::NoAnswer),
-        text => Ok(text),
-    }
-}
-
 /// Returns the worked solution in a field of the example's row.
 fn solution(prompt: &Prompt, field: &str) -> Result<String, SftTargetError> {
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
     let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
-    let solution = solution.map(|text| strip_gsm8k_markup(&text));
     solution
-        .filter(|text| !text.is_empty())
+        .filter(|text| !text.trim().is_empty())
         .ok_or_else(|| SftTargetError::NoSolution {
             field: field.to_owned(),
         })
@@ -235,7 +261,7 @@ fn solution(prompt: &Prompt, field: &str) -> Result<String, SftTargetError> {
 /// dropped, and the final `####` line is rewritten as a sentence.
 fn strip_gsm8k_markup(solution: &str) -> String {
     let mut text = String::new();
-    let mut rest = solution.trim();
+    let mut rest = solution;
     while let Some((before, remainder)) = rest.split_once("<<") {
         text += before;
         rest = match remainder.split_once(">>") {
@@ -248,7 +274,7 @@ fn strip_gsm8k_markup(solution: &str) -> String {
     }
     text += rest;
     match text.rsplit_once("#### ") {
-        Some((before, answer)) if !answer.contains('\n') => {
+        Some((before, answer)) if !answer.trim_end().contains('\n') => {
             format!("{}\nThe answer is {}.", before.trim_end(), answer.trim())
         }
         _ => text,
@@ -271,37 +297,19 @@ fn is_calculation(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn prompt(reference: &str, row: Option<&str>) -> Prompt {
-        Prompt {
-            source: None,
-            is_benchmark: false,
-            traces: Default::default(),
-            id: "7".to_owned(),
-            text: "?".to_owned(),
-            tokens: vec![1],
-            reference: ReferenceAnswer::read(reference),
-            grammar: String::new(),
-            row: row.map(Into::into),
-            input: String::new(),
-        }
-    }
-
     #[test]
-    fn an_answer_is_the_right_one_or_a_field_with_a_worked_solution() {
+    fn a_worked_solution_is_read_from_its_field() {
         let row = r#"{"worked": "He has 48/2 = <<48/2=24>>24 left.\n#### 24"}"#;
-        let example = prompt("24", Some(row));
-        assert_eq!(answer(&example.reference).unwrap(), "24");
+        let example = Prompt {
+            row: Some(row.into()),
+            ..Prompt::without_row(String::new(), String::new(), Vec::new())
+        };
         assert_eq!(
-            solution(&example, "worked").unwrap(),
+            strip_gsm8k_markup(&solution(&example, "worked").unwrap()),
             "He has 48/2 = 24 left.\nThe answer is 24."
         );
-        assert!(
-            solution(&example, "work")
-                .unwrap_err()
-                .to_string()
-                .contains("\"work\"")
-        );
-        assert!(answer(&prompt("", None).reference).is_err());
+        let error = solution(&example, "work").unwrap_err().to_string();
+        assert!(error.contains("\"work\""), "{error}");
     }
 
     #[test]

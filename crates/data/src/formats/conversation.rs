@@ -1,11 +1,13 @@
 //! Parses multi-turn conversations in the common dataset formats, including OpenAI and TRL (`role`,
 //! `content`), ShareGPT (`from`, `value`) and Gemini (`role`, `parts`).
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
 
 use super::{
-    object::{Row, text},
+    object::{Row, text, typed_cell},
     reasoning::{read_reasoning, reasoning_part},
 };
 use crate::{ReaderOptions, options::role};
@@ -49,6 +51,25 @@ impl RawMessage<'_> {
 
 pub(crate) fn is_turn(row: &Row, options: &ReaderOptions) -> bool {
     speaker(row, options).is_some()
+}
+
+/// Returns the keys of a message's role and of its content.
+pub(crate) fn main_keys(message: &Value) -> [Option<&'static str>; 2] {
+    [&SPEAKERS[..], &TEXTS].map(|keys| keys.iter().copied().find(|key| !message[key].is_null()))
+}
+
+/// Returns the messages of a conversation as the dataset has them, also if a table has it as a string.
+pub(crate) fn raw_messages(value: &Value) -> Option<Cow<'_, [Value]>> {
+    let options = &ReaderOptions::DEFAULT;
+    let messages = match value {
+        Value::Array(items) => Cow::Borrowed(&items[..]),
+        Value::String(text) if text.starts_with('[') => match typed_cell(text, options)? {
+            Value::Array(items) => Cow::Owned(items),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    is_turn(messages.first()?.as_object()?, options).then_some(messages)
 }
 
 /// Returns a message's normalized role and its content.

@@ -43,26 +43,26 @@ pub(crate) const IDS: [&str; 3] = ["id", "ID", "Id"];
 /// `instruction`.
 pub(crate) const INPUT: &str = "input";
 
+/// Returns whether one of the space-separated lists, whose names are in lower case, has this name.
+fn is_among(lists: &[&str], name: &str) -> bool {
+    let name = normalize_name(name);
+    let mut known = lists.iter().flat_map(|list| list.split(' '));
+    known.any(|known| known.bytes().filter(|byte| *byte != b'_').eq(name.bytes()))
+}
+
 /// Returns whether this is a common name of a question field.
 pub(crate) fn is_question(name: &str) -> bool {
-    QUESTIONS
-        .split(' ')
-        .any(|known| normalize_name(known) == normalize_name(name))
+    is_among(&[QUESTIONS], name)
 }
 
 /// Returns whether this is a common name of a question, answer or id field.
 pub(crate) fn is_known(name: &str) -> bool {
-    let name = normalize_name(name);
-    let lists = [QUESTIONS, TEXTS, ANSWERS, VAGUE_ANSWERS, "id"];
-    lists
-        .iter()
-        .any(|list| list.split(' ').any(|known| normalize_name(known) == name))
+    is_among(&[QUESTIONS, TEXTS, ANSWERS, VAGUE_ANSWERS, "id"], name)
 }
 
 /// Returns whether this is a common name of a field with an input document.
 pub(crate) fn is_text(name: &str) -> bool {
-    let name = normalize_name(name);
-    name == "text" || TEXTS.split(' ').any(|known| normalize_name(known) == name)
+    is_among(&[TEXTS, "text"], name)
 }
 
 /// Normalizes a field name by lowercasing it and removing everything except letters, digits and

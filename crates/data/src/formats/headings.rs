@@ -1,6 +1,8 @@
 //! Finds the column names of a table whose first row has headings for groups of columns, and makes
 //! names unique.
 
+use std::collections::{HashMap, HashSet};
+
 use super::field_names::is_known;
 use crate::rows::place_name;
 
@@ -63,7 +65,10 @@ pub(crate) fn renamed_warnings<'a>(
 
 /// Names unnamed columns by position, and numbers repeated names, so that no column is lost.
 pub(crate) fn unique_names(names: Vec<String>) -> Vec<String> {
-    let mut unique: Vec<String> = Vec::new();
+    let written: HashSet<&String> = names.iter().collect();
+    let mut counts = HashMap::new();
+    let mut taken = HashSet::new();
+    let mut unique = Vec::new();
     for (place, name) in names.iter().enumerate() {
         let base = if name.is_empty() {
             place_name(place)
@@ -71,9 +76,11 @@ pub(crate) fn unique_names(names: Vec<String>) -> Vec<String> {
             name.clone()
         };
         let mut candidate = base.clone();
-        let mut count = 1;
-        while unique.contains(&candidate) || candidate != *name && names.contains(&candidate) {
-            count += 1;
+        // The count goes on from the name's last repetition, so that many of them take linear time.
+        let count = counts.entry(base.clone()).or_insert(1);
+        while candidate != *name && written.contains(&candidate) || !taken.insert(candidate.clone())
+        {
+            *count += 1;
             candidate = format!("{base}_{count}");
         }
         unique.push(candidate);

@@ -70,7 +70,7 @@ pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
     }
     let input = BufReader::new(Box::new(Cursor::new(start).chain(input)) as Box<_>);
     let how = how.clone();
-    Ok(from_lines(input, name, move |number, line| {
+    Ok(from_lines(input, name, is_blank, move |number, line| {
         RawRow::json(number, line, &how)
     }))
 }

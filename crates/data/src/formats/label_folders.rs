@@ -170,13 +170,11 @@ pub(crate) fn read_text(
 }
 
 fn decode(path: &Path, how: &FileReading) -> io::Result<Vec<u8>> {
-    let mut bytes = fs::read(path)?;
+    let bytes = fs::read(path)?;
     // The decoder's large buffers would dominate the time for thousands of small files.
     if !bytes.contains(&0) && std::str::from_utf8(&bytes).is_ok() {
         return Ok(bytes);
     }
-    // Without this, a final letter of a legacy encoding would be taken for truncated UTF-8.
-    bytes.push(b'\n');
     let mut decoded = Vec::new();
     how.decode(Cursor::new(bytes))?.read_to_end(&mut decoded)?;
     Ok(decoded)
@@ -184,8 +182,6 @@ fn decode(path: &Path, how: &FileReading) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
-
     use serde_json::{Value, json};
     use tempfile::TempDir;
 
@@ -256,7 +252,7 @@ mod tests {
                 .1
         };
         assert_eq!(row(0).unwrap()["text"], "café");
-        assert!(how.has_legacy_encoding.load(Ordering::Relaxed));
+        assert_eq!(how.guessed_encodings()[0].name, "windows-1252");
         assert_eq!(row(1).unwrap()["text"], "hi");
         assert_eq!(row(2).unwrap()["text"], "Привет");
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     error::MalformedRow,
-    text::{Text, checked},
+    text::{Text, checked, is_blank},
 };
 use crate::rows::{RawRow, Row, Rows, from_lines, place_name};
 
@@ -42,7 +42,7 @@ pub(crate) fn are_in(start: &[u8]) -> bool {
 
 /// Reads each line as a row with the label in `column_1` and the text in `column_2`.
 pub(crate) fn rows(input: Text, name: &str) -> Rows {
-    from_lines(input, name, |number, line| {
+    from_lines(input, name, is_blank, |number, line| {
         RawRow::ready(number, row(&line))
     })
 }
@@ -68,7 +68,7 @@ pub(crate) fn are_at_ends(start: &[u8]) -> bool {
 
 /// Reads each line that ends with a label as a row with the fields `text` and `label`.
 pub(crate) fn rows_with_final_labels(input: Text, name: &str) -> Rows {
-    from_lines(input, name, |number, line| {
+    from_lines(input, name, is_blank, |number, line| {
         RawRow::ready(number, row_with_final_label(&line))
     })
 }

@@ -2,15 +2,15 @@
 
 use std::{
     io::{self, Read},
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicUsize},
 };
 
 use tina_config::Repair;
 
-use super::text::{self, Text};
+use super::{
+    encoding::GuessedEncoding,
+    text::{self, Text},
+};
 use crate::{DataError, LegacyEncoding, ReaderOptions, Repairs, repairs};
 
 /// The state for reading dataset files: the options, and the warnings collected so far.
@@ -20,8 +20,8 @@ pub(crate) struct FileReading {
     pub(crate) repairs: Repairs,
     /// The file that is being read.
     file: Arc<str>,
-    /// Set if some text had a legacy encoding instead of UTF-8.
-    pub(crate) has_legacy_encoding: Arc<AtomicBool>,
+    /// The different encodings that were guessed for the files.
+    guesses: Arc<Mutex<Vec<GuessedEncoding>>>,
     /// The 1-based line number of the first quoted CSV field that appears to contain other table
     /// rows, which suggests a stray quote. It is 0 if there is no such field.
     pub(crate) doubtful_line: Arc<AtomicUsize>,
@@ -39,15 +39,26 @@ struct SuspectRows {
     count: usize,
 }
 
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl FileReading {
     /// Decodes a file's text to UTF-8, and remembers if its encoding had to be guessed.
     pub(crate) fn decode(&self, input: impl Read + Send + 'static) -> io::Result<Text> {
-        if let Some(encoding) = self.repairs.encoding {
-            return text::decode(input, LegacyEncoding::Named(encoding), || {});
-        }
-        let has_legacy_encoding = self.has_legacy_encoding.clone();
-        let on_guess = move || has_legacy_encoding.store(true, Ordering::Relaxed);
-        text::decode(input, self.options.legacy_encoding, on_guess)
+        let named = self.repairs.encoding.map(LegacyEncoding::Named);
+        let legacy = named.unwrap_or(self.options.legacy_encoding);
+        let guesses = self.guesses.clone();
+        text::decode(input, legacy, text::BUFFER, move |guess| {
+            let mut guesses = lock(&guesses);
+            if guesses.iter().all(|known| known.name != guess.name) {
+                guesses.push(guess);
+            }
+        })
+    }
+
+    pub(crate) fn guessed_encodings(&self) -> Vec<GuessedEncoding> {
+        lock(&self.guesses).clone()
     }
 
     pub(crate) fn new(options: &'static ReaderOptions, repairs: Repairs) -> Self {
@@ -67,13 +78,11 @@ impl FileReading {
     }
 
     pub(crate) fn warn(&self, warning: String) {
-        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        warnings.push(warning);
+        lock(&self.warnings).push(warning);
     }
 
     pub(crate) fn take_warnings(&self) -> Vec<String> {
-        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut warnings)
+        std::mem::take(&mut lock(&self.warnings))
     }
 
     /// Returns whether to repair a valid row that looks damaged. If not, the row gets a warning.
@@ -87,7 +96,7 @@ impl FileReading {
 
     /// Records a valid row that looks as if it needed a repair.
     pub(crate) fn suspect(&self, repair: Repair, number: usize) {
-        let mut suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut suspects = lock(&self.suspects);
         match suspects.iter_mut().find(|rows| rows.repair == repair) {
             Some(rows) => rows.count += 1,
             None => suspects.push(SuspectRows {
@@ -103,14 +112,14 @@ impl FileReading {
 
     /// Returns one warning for each repair that the rows of all files so far may need.
     pub(crate) fn repair_warnings(&self) -> Vec<String> {
-        let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        let suspects = lock(&self.suspects);
         let warning = |rows: &SuspectRows| repairs::warning(rows.repair, &rows.place());
         suspects.iter().map(warning).collect()
     }
 
     /// Fails if a row so far has an escape that is probably a LaTeX command.
     pub(crate) fn check_escapes(&self) -> Result<(), DataError> {
-        let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        let suspects = lock(&self.suspects);
         match suspects
             .iter()
             .find(|rows| rows.repair == Repair::Backslashes)

@@ -4,7 +4,7 @@ use serde_json::Value;
 use tina_reply::ThinkBlock;
 
 /// The keys under which APIs and datasets store the reasoning of a message.
-const REASONING_KEYS: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
+pub(crate) const REASONING_KEYS: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
 
 /// Reads the reasoning that a dataset's message has in a field or in parts of its content.
 pub(crate) fn read_reasoning(message: &Value) -> Option<String> {

@@ -12,7 +12,7 @@ use super::{
     error::MalformedRow,
     object::{cell, json_value, object_of_line_as},
     reading::FileReading,
-    text::{Text, checked, is_blank},
+    text::{Text, checked},
 };
 use crate::{DataError, ReaderOptions};
 
@@ -83,19 +83,25 @@ pub(crate) fn numbered(rows: Vec<Row>) -> impl Iterator<Item = RawRow> {
     rows.map(|(index, row)| RawRow::ready(index + 1, Ok(row)))
 }
 
-/// Reads one row per line, numbered from 1. Blank lines and comments are skipped.
+/// Reads one row per line, numbered from 1.
 pub(crate) fn from_lines(
     input: Text,
     name: &str,
+    is_skipped: fn(&[u8]) -> bool,
     read: impl Fn(usize, Vec<u8>) -> RawRow + 'static,
 ) -> Rows {
     let file = name.to_owned();
     let lines = (1..).zip(input.split(b'\n'));
     Box::new(lines.filter_map(move |(number, line)| match line {
-        Ok(line) if is_blank(&line) => None,
+        Ok(line) if is_skipped(&line) => None,
         Ok(line) => Some(Ok(read(number, line))),
         Err(error) => Some(Err(DataError::unreadable(&file, error))),
     }))
+}
+
+/// A text may begin like a comment, so formats of plain text skip only such lines.
+pub(crate) fn is_empty(line: &[u8]) -> bool {
+    line.trim_ascii().is_empty()
 }
 
 /// Returns the generated name of an unnamed column, given its zero-based index.
@@ -242,7 +248,7 @@ fn labelled(labels: &Row) -> Option<Vec<String>> {
 }
 
 /// Returns `None` unless the value is a boolean, 0 or 1.
-fn parse_binary_flag(value: &Value) -> Option<bool> {
+pub(crate) fn parse_binary_flag(value: &Value) -> Option<bool> {
     match value.as_f64() {
         Some(0.0) => Some(false),
         Some(1.0) => Some(true),

@@ -1,16 +1,13 @@
 //! Reads tables whose cells are separated by several characters, as in `So dull ||| negative`. They
 //! have no header and no quoting.
 
-use std::io::BufRead as _;
-
 use super::{
     error::MalformedRow,
     text::{Text, checked},
 };
 use crate::{
-    DataError,
     looks::mostly,
-    rows::{RawRow, Row, Rows, place_name},
+    rows::{RawRow, Row, Rows, from_lines, is_empty, place_name},
 };
 
 const SEPARATORS: [&str; 10] = [
@@ -34,14 +31,9 @@ pub(crate) fn separator_in(start: &[u8]) -> Option<&'static str> {
 
 /// Reads each line as a row with the fields `column_1`, `column_2` and so on.
 pub(crate) fn rows(input: Text, name: &str, separator: &'static str) -> Rows {
-    let name = name.to_owned();
-    let lines = (1..).zip(input.split(b'\n'));
-    // A text may begin like a comment, so only empty lines are skipped.
-    Box::new(lines.filter_map(move |(number, line)| match line {
-        Ok(line) if line.trim_ascii().is_empty() => None,
-        Ok(line) => Some(Ok(RawRow::ready(number, row(&line, separator)))),
-        Err(error) => Some(Err(DataError::unreadable(&name, error))),
-    }))
+    from_lines(input, name, is_empty, move |number, line| {
+        RawRow::ready(number, row(&line, separator))
+    })
 }
 
 fn row(line: &[u8], separator: &str) -> Result<Row, MalformedRow> {

@@ -374,6 +374,7 @@ impl DedupKeys {
                 let mut hasher = DefaultHasher::new();
                 salt.hash(&mut hasher);
                 example.tool_chat.hash(&mut hasher);
+                example.template_variables.hash(&mut hasher);
                 for turn in &example.earlier {
                     turn.text().hash(&mut hasher);
                 }

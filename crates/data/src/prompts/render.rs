@@ -58,10 +58,11 @@ pub struct PromptRenderer<'a> {
     all_turns: bool,
 }
 
-/// Renders the prompts of examples that have the same tools.
+/// Renders the prompts of examples that have the same tools and template variables.
 #[derive(Debug)]
 struct ToolRenderer<'a> {
     tools: Arc<ToolList>,
+    variables: Map<String, Value>,
     renderer: Renderer<'a>,
     /// The grammar for constrained decoding, or an empty string for unconstrained text.
     grammar: String,
@@ -153,7 +154,8 @@ impl<'a> PromptRenderer<'a> {
         let mut grammar = example.grammar.clone();
         let mut traces = Traces {
             reasoning: example.reasoning.clone(),
-            earlier_replies: Vec::new(),
+            target: example.target.clone(),
+            ..Traces::default()
         };
         let (text, tokens) = match (&example.tokens, &self.model.chat) {
             (Some(tokens), _) => (self.decode(example, tokens)?, Ok(tokens.clone())),
@@ -161,7 +163,7 @@ impl<'a> PromptRenderer<'a> {
                 let tools = example
                     .tool_chat
                     .as_ref()
-                    .map(|chat| self.tools(template, chat));
+                    .map(|chat| self.tools(template, chat, &example.template_variables));
                 let tools = tools.transpose().map_err(|error| failed(example, error))?;
                 let mut messages = example.history().to_vec();
                 match &tools {
@@ -177,7 +179,8 @@ impl<'a> PromptRenderer<'a> {
                     tools: tools.as_deref(),
                 };
                 let text = chat.render(messages)?;
-                if self.all_turns && example.has_earlier_reasoning {
+                if self.all_turns && example.may_split() {
+                    traces.has_masked_replies = example.reply_mask.contains(&false);
                     traces.earlier_replies = chat.earlier_replies(&text)?;
                 }
                 let tokens = self.words.encode(&text);
@@ -228,6 +231,7 @@ impl<'a> PromptRenderer<'a> {
         &self,
         template: &'a ChatTemplate,
         chat: &ToolChat,
+        variables: &Map<String, Value>,
     ) -> Result<Arc<ToolRenderer<'a>>, ToolCallGrammarError> {
         let mut last = self
             .last_tools
@@ -235,12 +239,17 @@ impl<'a> PromptRenderer<'a> {
             .unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = last
             .as_ref()
-            .filter(|known| Arc::ptr_eq(&known.tools, &chat.tools))
+            .filter(|known| Arc::ptr_eq(&known.tools, &chat.tools) && known.variables == *variables)
         {
             return Ok(known.clone());
         }
         let functions = chat.tools.functions();
-        let renderer = Renderer::new(template, &self.model.tokenizer, functions, Map::new());
+        let renderer = Renderer::new(
+            template,
+            &self.model.tokenizer,
+            functions,
+            variables.clone(),
+        );
         let grammar = if self.tool_schemas && !functions.is_empty() {
             let grammar = ToolCallGrammar::new(self.model);
             Some(grammar.text_or_calls(&functions.iter().collect::<Vec<_>>())?)
@@ -249,6 +258,7 @@ impl<'a> PromptRenderer<'a> {
         };
         let tools = Arc::new(ToolRenderer {
             tools: chat.tools.clone(),
+            variables: variables.clone(),
             renderer,
             grammar: Grammar::to_wire(grammar),
         });
@@ -347,7 +357,7 @@ impl ExampleChat<'_> {
         text.map_err(|error| failed(self.example, error))
     }
 
-    /// Pairs each earlier reply with its own prompt, unless `prompt` has kept all their reasoning.
+    /// Pairs each earlier reply with its own prompt, if some are masked or `prompt` lacks their reasoning.
     /// Training on replies from which the template has removed it would teach the model to skip it.
     fn earlier_replies(&self, prompt: &str) -> Result<Vec<EarlierReply>, DataError> {
         let history = self.example.history();
@@ -358,15 +368,16 @@ impl ExampleChat<'_> {
             .all(|reasoning| prompt.contains(reasoning));
         // With thinking turned off, the reasoning that the prompt has kept must not be trained on.
         if is_kept
+            && !self.example.reply_mask.contains(&false)
             && ReplyStart::after(prompt, self.format, ReasoningMode::Optional) != ReplyStart::Closed
         {
             return Ok(replies);
         }
 
         // A greeting before the user's first message has no prompt to respond to.
-        let messages = history.iter().enumerate();
-        for (at, message) in messages.skip_while(|(_, message)| message.role != ChatRole::User) {
-            if message.role == ChatRole::Assistant {
+        let first_question = history.iter().position(|one| one.role == ChatRole::User);
+        for (at, message) in self.example.trained_replies() {
+            if first_question.is_some_and(|first| first < at) {
                 replies.push(EarlierReply {
                     prompt: self.render(history[..at].to_vec())?,
                     message: message.clone(),
@@ -386,7 +397,7 @@ fn render_chat(
     system: Option<&str>,
 ) -> Result<String, DataError> {
     let render = |turns: &[ChatMessage]| {
-        let text = template.render(turns, true);
+        let text = template.render_with(turns, &example.template_variables, true);
         text.map_err(|error| failed(example, error))
     };
     let has_own = turns[0].role == ChatRole::System;

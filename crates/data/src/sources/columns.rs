@@ -1,53 +1,140 @@
-//! Finds the columns of a source and their types, for the rewards that get its rows.
+//! Reads all rows of a source for what its first ones don't show: rare fields, and the types of columns.
+
+use std::{
+    collections::HashSet,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+};
 
 use rayon::prelude::*;
+use serde_json::Value;
 
 use super::stream::BATCH;
 use crate::{
-    DataError, RowFormat, SourceFile, conversion::column_types::ColumnTypes,
-    formats::reading::FileReading, rows::RawRow,
+    DataError, Fields, RowFormat, SourceFile,
+    conversion::column_types::ColumnTypes,
+    formats::{conversation::raw_messages, reading::FileReading},
+    rows::{RawRow, Row},
 };
 
-/// Reads all rows, because the last one can make a column one of texts.
-pub(crate) fn column_types(
+/// Adds to `fields` and `format` what only all rows can tell, and removes the padding from `sample`.
+pub(crate) fn scan(
     files: &[SourceFile],
-    format: &RowFormat,
-) -> Result<ColumnTypes, DataError> {
-    let mut types = ColumnTypes::default();
-    if !format.keep_row || format.is_task || format.is_tokenized || !format.options.column_types {
-        return Ok(types);
+    format: &mut RowFormat,
+    sample: &mut [Row],
+    fields: &mut Fields,
+) -> Result<(), DataError> {
+    let finds_rare_rows = format.options.whole_rows;
+    let types_of = type_reader(files, format);
+    if format.is_task || format.is_tokenized || !finds_rare_rows && types_of.is_none() {
+        return Ok(());
     }
-    // Only a Python function fails if one of its parameters is missing.
-    let has_function = format.rewards.iter().any(|reward| reward.is_function);
-    let from_row = if files.iter().all(SourceFile::is_table) {
-        ColumnTypes::from_cells
-    } else if has_function && files.iter().all(SourceFile::is_json) {
-        ColumnTypes::from_json
-    } else {
-        return Ok(types);
-    };
+    format.is_padded = finds_rare_rows && files.iter().any(SourceFile::is_parquet);
 
+    let mut used = Vec::new();
+    if format.is_padded {
+        used = format.completed(sample, fields).wanted();
+    }
+    let mut known: HashSet<u64> = sample.iter().flat_map(shapes).collect();
+    let mut rare = Vec::new();
     let how = FileReading::new(format.options, format.repairs);
     for file in files {
-        let mut rows = file.rows_as(&[], &how)?;
+        let mut rows = file.rows_as(&columns_to_scan(file, &used, sample)?, &how)?;
         loop {
             let batch: Vec<RawRow> = rows.by_ref().take(BATCH).collect::<Result<_, _>>()?;
             if batch.is_empty() {
                 break;
             }
             let parsed = batch.into_par_iter().filter_map(|row| row.parse().1.ok());
-            let of_batch = parsed
-                .map(from_row)
+            let is_rare = |row: &Row| finds_rare_rows && !known.is_superset(&shapes(row));
+            let examine = |row: Row| {
+                let candidate = is_rare(&row).then(|| row.clone());
+                (candidate, types_of.map(|of| of(row)).unwrap_or_default())
+            };
+            let (candidates, types): (Vec<_>, Vec<_>) = parsed.map(examine).unzip();
+            let types = types
+                .into_par_iter()
                 .reduce(ColumnTypes::default, ColumnTypes::merge);
-            types = types.merge(of_batch);
+            format.column_types = std::mem::take(&mut format.column_types).merge(types);
+            for row in candidates.into_iter().flatten() {
+                let count = known.len();
+                known.extend(shapes(&row));
+                rare.extend((known.len() > count).then_some(row));
+            }
         }
     }
-    Ok(types)
+
+    for row in sample.iter_mut().chain(&mut rare) {
+        *row = format.content(row).into_owned();
+    }
+    fields.add_rare_rows(rare, sample, format);
+    Ok(())
+}
+
+/// Returns the columns of a Parquet file to decode, or an empty list for all. Those that are left out have
+/// already shown their text, and nothing uses it.
+fn columns_to_scan(
+    file: &SourceFile,
+    used: &[String],
+    sample: &[Row],
+) -> Result<Vec<String>, DataError> {
+    if used.is_empty() || !file.is_parquet() {
+        return Ok(Vec::new());
+    }
+    let first = file.rows(&[])?.next().transpose()?;
+    let first = first.and_then(|row| row.parse().1.ok()).unwrap_or_default();
+    let has_text = |name: &String| sample.iter().any(|row| row.get(name).map(words) == Some(2));
+    let names = first.keys().filter(|name| !has_text(name));
+    Ok(names.chain(used).cloned().collect())
+}
+
+/// Returns the function that tells the types of a row, if the rewards need them.
+fn type_reader(files: &[SourceFile], format: &RowFormat) -> Option<fn(Row) -> ColumnTypes> {
+    if !format.keep_row || !format.options.column_types {
+        return None;
+    }
+    if files.iter().all(SourceFile::is_table) {
+        return Some(ColumnTypes::from_cells);
+    }
+    // Only a Python function fails if one of its parameters is missing.
+    let has_function = format.rewards.iter().any(|reward| reward.is_function);
+    (has_function && files.iter().all(SourceFile::is_json)).then_some(ColumnTypes::from_json)
+}
+
+/// Hashes all that decides whether a row's fields are used: their names, whether they have text, and the
+/// keys and kinds of messages and of their parts.
+fn shapes(row: &Row) -> HashSet<u64> {
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
+    let mut shapes = HashSet::new();
+    for (name, value) in row {
+        shapes.insert(hasher.hash_one((name, words(value))));
+        for message in raw_messages(value).unwrap_or_default().iter() {
+            let speaker = [&message["role"], &message["from"]];
+            for (key, inner) in message.as_object().into_iter().flatten() {
+                shapes.insert(hasher.hash_one((name, speaker, key, inner.is_null())));
+                for part in inner.as_array().into_iter().flatten() {
+                    let keys = Vec::from_iter(part.as_object().into_iter().flat_map(Row::keys));
+                    shapes.insert(hasher.hash_one((name, key, keys, &part["type"])));
+                }
+            }
+        }
+    }
+    shapes
+}
+
+/// Counts the words of a value up to two, from which on it is a text.
+fn words(value: &Value) -> usize {
+    match value {
+        Value::Null => 0,
+        Value::String(text) => text.split_whitespace().take(2).count(),
+        Value::Array(items) => items.iter().take(2).map(words).sum::<usize>().min(2),
+        Value::Object(members) => members.values().map(words).sum::<usize>().min(2),
+        Value::Bool(_) | Value::Number(_) => 1,
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
     use tina_config::BadRows;
 
     use super::*;

@@ -17,13 +17,14 @@ use crate::{
     DataError, LabelledFile, PairedFiles,
     conversion::nested,
     formats::{
-        conll, csv, explode,
+        conll, corpus, csv, explode,
         file_names::{EXTENSIONS, WORKBOOK_EXTENSIONS, extension},
         json, labelled_lines,
         line_limit::LineLimit,
         parallel, parquet,
         reading::FileReading,
         separated,
+        start::buffer_first_rows,
         text::{Text, unicode},
         workbook, xml,
     },
@@ -127,6 +128,10 @@ impl SourceFile {
         self.format() == Some(DatasetFormat::Json)
     }
 
+    pub(crate) fn is_parquet(&self) -> bool {
+        self.format() == Some(DatasetFormat::Parquet)
+    }
+
     fn format(&self) -> Option<DatasetFormat> {
         match self {
             Self::Local(_) | Self::Hub(_) => DatasetFormat::from_extension(&self.to_string()).ok(),
@@ -135,7 +140,7 @@ impl SourceFile {
     }
 
     fn parquet_path(&self) -> Option<PathBuf> {
-        if DatasetFormat::from_extension(&self.to_string()) != Ok(DatasetFormat::Parquet) {
+        if !self.is_parquet() {
             return None;
         }
         self.path().ok()
@@ -196,7 +201,7 @@ fn open_text(path: &Path, name: &str, how: &FileReading) -> std::io::Result<Text
             return decode_as_declared(file, declared);
         }
     }
-    how.decode(file)
+    buffer_first_rows(how.decode(file)?, how.options)
 }
 
 /// Decodes a whole document. Valid UTF-8 is kept, because converted files often still declare their
@@ -242,13 +247,16 @@ fn text_rows(
     })?;
     let start = input.fill_buf();
     let start = start.map_err(|error| DataError::unreadable(name, error))?;
-    let may_be_conll = match extension(Path::new(without_gzip(name))).as_str() {
+    let extension = extension(Path::new(without_gzip(name)));
+    let is_prose = how.options.whole_rows && extension == "txt" && corpus::is_in(start);
+    let may_be_conll = match extension.as_str() {
         "tsv" | "tab" => how.options.more_table_layouts,
         other => !EXTENSIONS.contains(&other),
     };
     match format {
         DatasetFormat::Xml => xml::rows(input, name, how),
         DatasetFormat::Json if start.starts_with(b"<?xml") => xml::rows(input, name, how),
+        _ if is_prose && how.repairs.is_corpus => Ok(corpus::rows(input, name)),
         DatasetFormat::Conll => conll::rows(input, name),
         _ if may_be_conll && conll::is_in(start) => conll::rows(input, name),
         DatasetFormat::Json
@@ -263,9 +271,9 @@ fn text_rows(
         DatasetFormat::Json if labelled_lines::are_at_ends(start) => {
             Ok(labelled_lines::rows_with_final_labels(input, name))
         }
-        DatasetFormat::Json if !csv::is_table(start, how) => {
-            Ok(nested::flatten(json::rows(input, name, how)?, how.options))
-        }
+        DatasetFormat::Json if csv::is_table(start, how) => csv::rows(input, name, how),
+        _ if is_prose => Ok(corpus::rows(input, name)),
+        DatasetFormat::Json => Ok(nested::flatten(json::rows(input, name, how)?, how.options)),
         _ => csv::rows(input, name, how),
     }
 }

@@ -55,6 +55,9 @@ pub fn files(path: &Path) -> Result<Vec<SourceFile>, FolderError> {
                 return Ok(texts.into_iter().map(SourceFile::Labelled).collect());
             }
         }
+        if !path.is_dir() && extension(path) == "txt" && !all.is_empty() {
+            return Ok(all.into_iter().map(SourceFile::Local).collect());
+        }
         let subfolders = all.iter().filter(|path| path.is_dir());
         return Err(FolderError::NoFiles {
             subfolders: subfolders.map(|path| name(path)).collect(),

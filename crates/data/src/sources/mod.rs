@@ -5,7 +5,7 @@
 //! - `spec` resolves the sources of a config, `stream` converts a whole source, and `progress` reports
 //!   how far it has come.
 //! - `file` chooses the reader of a file, `sample` reads the first rows, and `columns` all of them for
-//!   their types.
+//!   rare fields and types.
 //! - `report` counts used and skipped rows, and `warnings` reports likely mistakes.
 
 pub(crate) mod arithmetic;

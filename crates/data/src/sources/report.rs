@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
 
-use crate::{BadRow, formats::text::GUESSED_ENCODING_NOTE};
+use crate::{BadRow, GuessedEncoding};
 
 /// Row counts for all sources.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -45,6 +45,8 @@ pub struct SourceReport {
     pub decimal_comma: bool,
     /// Whether the text has a legacy encoding, such as Windows-1252, instead of UTF-8.
     pub is_windows: bool,
+    /// Those encodings, unless `data.encoding` names one.
+    pub guessed_encodings: Vec<GuessedEncoding>,
     /// The fraction of prompts that are sampled from this source, if sources have weights.
     pub share: Option<f64>,
     pub rows: usize,
@@ -251,8 +253,10 @@ impl DataReport {
                 summary += &format!("\n{}: {note}", source.source);
             }
         }
-        for source in self.all().filter(|source| source.is_windows) {
-            summary += &format!("\n{}: {GUESSED_ENCODING_NOTE}", source.source);
+        for source in self.all() {
+            for guess in &source.guessed_encodings {
+                summary += &format!("\n{}: {guess}", source.source);
+            }
         }
         summary
     }

@@ -86,13 +86,11 @@ pub(super) fn sample_with_named_fields(
 
 impl Fields {
     /// Adds the class names from the metadata of the first file.
-    pub fn with_labels(self, files: &[SourceFile]) -> Self {
-        let labels = files.first().and_then(SourceFile::labels);
-        let list_labels = files.first().and_then(SourceFile::list_labels);
-        Self {
-            labels: labels.unwrap_or_default(),
-            list_labels: list_labels.unwrap_or_default(),
-            ..self
+    pub fn with_labels(mut self, files: &[SourceFile]) -> Self {
+        if let Some(first) = files.first() {
+            self.labels = first.labels().unwrap_or_default();
+            self.list_labels = first.list_labels().unwrap_or_default();
         }
+        self
     }
 }

@@ -123,9 +123,13 @@ impl SourceSpec {
         let is_mixed = data.sources.contains(own);
         let applies = |reward: &&Reward| !is_mixed || reward_applies(reward, &source);
         let rewards = config.reward.iter().filter(applies);
+        let question_field = or(&own.question_field, &data.question_field);
+        let repairs = options
+            .repairs(&data.repairs)
+            .for_task(data.task, question_field);
         Ok(Self {
             format: RowFormat {
-                question_field: or(&own.question_field, &data.question_field).clone(),
+                question_field: question_field.clone(),
                 // A source that names its own question field doesn't inherit several.
                 question_fields: match own.question_field {
                     Some(_) => Vec::new(),
@@ -145,7 +149,7 @@ impl SourceSpec {
                 signature_from: data.signature_from.clone(),
                 tools: ToolReader::from_config(config)?,
                 options,
-                repairs: options.repairs(&data.repairs).with_encoding_of(data)?,
+                repairs: repairs.with_encoding(data.encoding.as_deref())?,
                 is_chat: data.chat,
                 needs_answer: needs_answers(config) || !options.optional_answers,
                 needs_answer_field: names_optional_answers(config, own),

@@ -8,7 +8,7 @@ use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 
 use super::{
     arithmetic,
-    columns::column_types,
+    columns::scan,
     sample::sample_with_named_fields,
     shards::unread_shards_warning,
     warnings::{self, LabelCounts},
@@ -103,21 +103,7 @@ fn stream_rows(
     take: &mut ExampleSink<'_>,
 ) -> Result<SourceExamples, DataError> {
     let files = source.files()?;
-    let (options, sample, fields) = sample_with_named_fields(&files, format)?;
-    let format = match source {
-        // Built-in tasks have fixed field names.
-        Source::Arithmetic { .. } => RowFormat {
-            question_field: "question".to_owned(),
-            answer_field: "answer".to_owned(),
-            ..format.clone()
-        },
-        Source::Files { .. } => {
-            let mut format = format.clone();
-            format.options = options;
-            format.column_types = column_types(&files, &format)?;
-            format.completed(&sample, &fields)
-        }
-    };
+    let (format, sample, fields) = detect_format(source, &files, format)?;
     check_named_fields(source, &format, &fields)?;
     let filter_fields = format.filter.iter().map(|_| AtomicBool::default());
     let mut reader = RowReader {
@@ -135,7 +121,7 @@ fn stream_rows(
         let examples = reader.batch(&source.to_string(), None, rows);
         take(examples, &mut reader.report)?;
     }
-    let how = FileReading::new(options, format.repairs);
+    let how = FileReading::new(format.options, format.repairs);
     for file in &files {
         // Line numbers restart in each file, so prefix ids with the file name to keep them unique.
         let needs_prefix =
@@ -148,7 +134,8 @@ fn stream_rows(
     let labels = std::mem::take(&mut reader.labels);
     let mut report = reader.finish(bad_rows, &fields)?;
     report.warnings.extend(unread_shards_warning(&files));
-    report.is_windows = how.has_legacy_encoding.load(Ordering::Relaxed);
+    report.guessed_encodings = how.guessed_encodings();
+    report.is_windows = !report.guessed_encodings.is_empty();
     report.decimal_comma = format.comma == CommaStyle::Decimal;
     report.asked_with = format.parts.prompt_fields();
     if !files.is_empty() && !format.is_task && !format.is_tokenized {
@@ -168,9 +155,28 @@ fn stream_rows(
     })
 }
 
+/// Completes the configured format from the source's rows, and returns it with the first of them.
+fn detect_format(
+    source: &Source,
+    files: &[SourceFile],
+    configured: &RowFormat,
+) -> Result<(RowFormat, Vec<Row>, Fields), DataError> {
+    let (options, mut sample, mut fields) = sample_with_named_fields(files, configured)?;
+    let mut format = configured.clone();
+    if let Source::Arithmetic { .. } = source {
+        // Built-in tasks have fixed field names.
+        "question".clone_into(&mut format.question_field);
+        "answer".clone_into(&mut format.answer_field);
+        return Ok((format, sample, fields));
+    }
+    format.options = options;
+    scan(files, &mut format, &mut sample, &mut fields)?;
+    Ok((format.completed(&sample, &fields), sample, fields))
+}
+
 /// Records in the report which fields hold the question and the answer, and which are unused.
 fn record_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], fields: &Fields) {
-    report.not_asked = format.unused_fields(sample, &fields.names);
+    report.not_asked = format.unused_fields(&fields.with_rare_rows(sample), &fields.names);
     report.answer_field = Some(format.answer_field.clone()).filter(|name| fields.has(name));
     if !format.answer_fields.is_empty() {
         report.answer_field = Some(format.answer_fields.join(", "));
@@ -237,7 +243,7 @@ struct RowReader<'a> {
 
 /// The result of converting one row.
 enum RowOutcome {
-    Example(Example),
+    Example(Box<Example>),
     Filtered,
     UnfitAnswer,
     Bad(BadRow),
@@ -323,7 +329,7 @@ impl RowReader<'_> {
                         is_letter(example.answer.text()) && !shows_choices(&example.prompt);
                     report.without_choices += usize::from(is_bare);
                     self.labels.add(&example);
-                    examples.push(example);
+                    examples.push(*example);
                 }
                 RowOutcome::Filtered => report.filtered += 1,
                 RowOutcome::UnfitAnswer => report.unfit_answer += 1,
@@ -352,7 +358,7 @@ impl RowReader<'_> {
         });
         match made {
             Ok(Some(example)) if fits(&example.answer, self.format.answers) => {
-                RowOutcome::Example(example)
+                RowOutcome::Example(Box::new(example))
             }
             Ok(Some(_)) => RowOutcome::UnfitAnswer,
             Ok(None) => RowOutcome::Filtered,
@@ -393,7 +399,5 @@ fn fits(answer: &ReferenceAnswer, answers: Answers) -> bool {
     }
 }
 
-#[cfg(test)]
-mod published;
 #[cfg(test)]
 mod tests;

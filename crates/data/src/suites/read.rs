@@ -15,7 +15,7 @@ use crate::{
     input_text, read_example, rewards_need_rows,
     rows::{Row, field, text},
     sources::spec::read_for_evaluation,
-    sources::{columns::column_types, sample::first_rows_as, warnings::repair_warnings},
+    sources::{columns::scan, sample::first_rows_as, warnings::repair_warnings},
 };
 
 /// The usual fields for the question, the reference answer and the id, in the order of preference.
@@ -101,6 +101,7 @@ fn options_for(suite: &Suite) -> &'static ReaderOptions {
     const ACCEPTING: ReaderOptions = ReaderOptions {
         legacy_encoding: LegacyEncoding::Guessed,
         refuses_doubtful_escapes: false,
+        whole_rows: false,
         ..ReaderOptions::DEFAULT
     };
     if suite.accepts_doubts {
@@ -165,9 +166,10 @@ impl<'a> SuiteReader<'a> {
         config: &'a RunConfig,
         suite: &'a Suite,
     ) -> Result<Self, DataError> {
-        let repairs = Repairs::from_list(&config.data.repairs).with_encoding_of(&config.data)?;
-        let sample = first_rows_as(files, options_for(suite), repairs)?;
-        let fields = Fields::from_rows(&sample).with_labels(files);
+        let repairs = Repairs::from_list(&config.data.repairs)
+            .with_encoding(config.data.encoding.as_deref())?;
+        let mut sample = first_rows_as(files, options_for(suite), repairs)?;
+        let mut fields = Fields::from_rows(&sample).with_labels(files);
         let of_calls = match suite.builtin {
             Some(_) => None,
             None => RowFormat::for_tool_calls(config, &sample, &fields)?,
@@ -182,10 +184,11 @@ impl<'a> SuiteReader<'a> {
             PromptStyle::Config => parse_template(&config.data.prompt_template, suite)?,
         };
         let mut bare = RowFormat::new(question, answer, template);
+        bare.options = options_for(suite);
         bare.repairs = repairs;
         bare.needs_answer = needs_answers(suite, config);
         bare.keep_row = rewards_need_rows(config);
-        bare.column_types = column_types(files, &bare)?;
+        scan(files, &mut bare, &mut sample, &mut fields)?;
         bare.signature_from.clone_from(&config.data.signature_from);
         bare.task = config.data.task.filter(|task| !task.has_own_metrics());
 
@@ -200,7 +203,7 @@ impl<'a> SuiteReader<'a> {
         // A test set with the run's columns must give the model the context that it was trained with.
         let is_present = |name: &String| sample.iter().any(|row| field(row, name).is_some());
         if suite.style == PromptStyle::Config
-            && question == config.data.question_field
+            && bare.question_field == config.data.question_field
             && config.data.context_fields.iter().flatten().all(is_present)
         {
             bare.context_fields.clone_from(&config.data.context_fields);

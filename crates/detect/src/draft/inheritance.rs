@@ -264,7 +264,8 @@ fn check_placeholders(template: &str, own: &str, table: &Table) -> Result<(), Mi
 /// Returns the columns of a run's dataset, or none if that is built in or can't be read any more.
 fn trained_columns(data: &DataSection) -> Vec<String> {
     let read = |source: &String| {
-        let table = Table::read(&source.parse().ok()?, Repairs::from_list(&data.repairs));
+        let repairs = Repairs::from_list(&data.repairs).with_encoding(data.encoding.as_deref());
+        let table = Table::read(&source.parse().ok()?, repairs.ok()?);
         Some(table.ok()?.fields.names)
     };
     let first = data.sources.first().map(|section| &section.source);

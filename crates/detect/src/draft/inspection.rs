@@ -145,6 +145,10 @@ impl Inspection {
         } else if let Some(filter) = &columns.split_filter {
             columns.notes.push(format!("only rows of the training split are trained on ({filter}); --all-rows keeps the others"));
         }
+        // The config names this encoding, so no later command mentions the guess.
+        if let [guess] = &self.survey.read.report.guessed_encodings[..] {
+            columns.notes.push(format!("the text is {guess}"));
+        }
         if self.own_instruction != OwnInstruction::None && found.request.instruction.is_none() {
             columns.notes.push(
                 "the prompts already say how to answer, so no instruction is added".to_owned(),
@@ -188,6 +192,14 @@ impl Inspection {
             ..row_format(found, &self.prompt_format, self.task)?
         };
         Ok(first(&Survey::read(&found.source, &format, room, &|_| {})?))
+    }
+
+    /// Returns the encoding of the files that aren't Unicode, if they all have the same one.
+    pub(super) fn guessed_encoding(&self) -> Option<String> {
+        match &self.survey.read.report.guessed_encodings[..] {
+            [only] => Some(only.name.clone()),
+            _ => None,
+        }
     }
 
     /// Returns every reference answer.

@@ -146,6 +146,10 @@ impl Draft {
             data += "# The targets have no reasoning, so thinking mode is off.\n\
                      chat_template_kwargs = { enable_thinking = false }\n";
         }
+        if let Some(encoding) = &self.encoding {
+            data += "# The file isn't UTF-8. If letters look wrong in `tina data`, name another encoding.\n";
+            data += &format!("encoding = {}\n", text(encoding));
+        }
         if !self.repairs.is_empty() {
             let names: Vec<&str> = self.repairs.iter().map(|repair| repair.as_str()).collect();
             data += "# Changes to the file's valid text (docs/dataset-formats.md).\n";

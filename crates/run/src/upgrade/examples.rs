@@ -65,10 +65,11 @@ pub(crate) fn read_as_begun(
 
     let is_same = |data: &Dataset| data.digest() == digest;
     if first.as_ref().is_ok_and(is_same) {
-        // A run without a copy is older than column types, which its digest doesn't cover.
+        // A run without a copy is older than column types, which its digest doesn't cover, unless the
+        // copy was deleted.
         let has_no_copy = earlier.file.is_some_and(|path| !path.exists());
         if has_no_copy && options.column_types {
-            return read_as_begun(
+            let older = read_as_begun(
                 config,
                 renderer,
                 note,
@@ -76,6 +77,9 @@ pub(crate) fn read_as_begun(
                 &RELEASE_ECF63490,
                 separation,
             );
+            if older.as_ref().is_ok_and(is_same) {
+                return older;
+            }
         }
         return first;
     }

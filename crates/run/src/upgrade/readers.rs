@@ -9,14 +9,21 @@ use serde_json::Value;
 use tina_data::{ChoiceLayouts, LegacyEncoding, ReaderOptions};
 use tina_reply::calls::{self, ToolCalls};
 
+const RELEASE_7C7E8298: ReaderOptions = ReaderOptions {
+    // Its runs have stored this name.
+    name: "unambiguous",
+    whole_rows: false,
+    column_fallbacks: with_fewer_guesses,
+    ..ReaderOptions::DEFAULT
+};
+
 const RELEASE_9B881CC1: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "typed",
     legacy_encoding: LegacyEncoding::Guessed,
     scored_variants: false,
     refuses_doubtful_escapes: false,
-    column_fallbacks: with_fewer_guesses,
-    ..ReaderOptions::DEFAULT
+    ..RELEASE_7C7E8298
 };
 
 pub(super) const RELEASE_ECF63490: ReaderOptions = ReaderOptions {
@@ -32,7 +39,7 @@ pub(super) const RELEASE_ECF63490: ReaderOptions = ReaderOptions {
 const RELEASE_5ABD0F2F: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "verbatim",
-    legacy_encoding: LegacyEncoding::WINDOWS_1252,
+    legacy_encoding: LegacyEncoding::Windows1252,
     padded_numbers: false,
     all_csv_columns: false,
     ..RELEASE_ECF63490
@@ -105,7 +112,8 @@ const RELEASE_B4F79BC: ReaderOptions = ReaderOptions {
 };
 
 /// The newest comes first.
-pub(super) static RELEASES: [&ReaderOptions; 11] = [
+pub(super) static RELEASES: [&ReaderOptions; 12] = [
+    &RELEASE_7C7E8298,
     &RELEASE_9B881CC1,
     &RELEASE_ECF63490,
     &RELEASE_5ABD0F2F,

@@ -341,7 +341,8 @@ class RewardFunction:
         has_messages = isinstance(prompt, list)
         is_conversational = self.keys["conversational"]
         if is_conversational is None:
-            is_conversational = has_messages or self.reads_messages
+            # Only TRL has messages in `prompt`. ms-swift has them in other columns, and gives its rewards text.
+            is_conversational = (has_messages and "prompt" in row) or self.reads_messages
 
         if not is_conversational:
             return (request["prompt"] if has_messages else prompt), request["completion"]

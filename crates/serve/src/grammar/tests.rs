@@ -207,3 +207,10 @@ fn an_unsupported_grammar_is_rejected_with_its_field_name() {
             .contains("several structured output constraints")
     );
 }
+
+#[test]
+fn too_many_choices_are_a_bad_request() {
+    let choices = Vec::from_iter((0..100_000).map(|number| number.to_string()));
+    let error = plan(&served(), &json!({"guided_choice": choices})).unwrap_err();
+    assert_eq!(error.status, 400, "{}", error.message);
+}

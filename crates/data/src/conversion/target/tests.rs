@@ -91,7 +91,7 @@ fn a_transcript_is_split_and_a_document_is_continued_from_its_first_word() {
     let whole = read("a.jsonl", text, TaskName::Document, "text", &["text"]);
     assert_eq!(
         pairs(&whole),
-        [("The", "first text."), ("The", "second text.")]
+        [("The", " first text."), ("The", " second text.")]
     );
 }
 

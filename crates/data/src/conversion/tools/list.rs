@@ -98,7 +98,7 @@ impl ToolList {
     }
 
     /// Looks up a function definition by name.
-    pub(super) fn get(&self, name: &str) -> Option<&Value> {
+    pub(crate) fn get(&self, name: &str) -> Option<&Value> {
         let mut functions = self.functions.iter().map(|tool| &tool["function"]);
         functions.find(|function| function["name"] == name)
     }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
+use tina_reward::task::TaskName;
 
 use super::{Dataset, held_out::Candidates, measurable::Measurable, separation::Overlap};
 use crate::{
@@ -84,6 +85,7 @@ impl Dataset {
             seed: config.run.seed,
             shuffle: config.data.shuffle,
             is_tokenized: config.data.tokenized,
+            are_documents: config.data.task == Some(TaskName::Document),
             balances_labels: config.data.balance_labels,
             batch_sizes: BatchSizes::constant(config.algorithm.prompts_per_step.into()),
             ..Self::default()

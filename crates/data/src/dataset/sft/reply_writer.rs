@@ -82,7 +82,7 @@ impl<'a> ReplyWriter<'a> {
         }
         if self.model.chat.is_none()
             && !prompt.ends_with(char::is_whitespace)
-            && !text.starts_with('\n')
+            && !text.starts_with(char::is_whitespace)
         {
             text.insert(0, ' ');
         }
@@ -106,7 +106,7 @@ impl<'a> ReplyWriter<'a> {
         ReplyStart::after(prompt, self.format(), self.mode)
     }
 
-    fn encode_turn(&self, text: &str) -> Result<Vec<u32>> {
+    pub(super) fn encode_turn(&self, text: &str) -> Result<Vec<u32>> {
         let mut tokens = self.model.tokenizer.encode(text)?;
         let stops = &self.model.stop_token_ids;
         let after = self.model.tokenizer.encode(&self.delimiters.after)?;

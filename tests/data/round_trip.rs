@@ -12,9 +12,9 @@ use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use tina_config::{BadRows, Repair};
+use tina_data::{ReaderOptions, RowFormat, SourceExamples, read_examples};
 use tina_reward::task::TaskName;
-
-use crate::{ReaderOptions, RowFormat, SourceExamples, options::without, read_examples};
+use tina_run::examples::options_named;
 
 const SEEDS: u64 = 60;
 const HEADER: [&str; 2] = ["question", "answer"];
@@ -267,7 +267,7 @@ fn floats_reach_the_rewards_as_the_same_numbers() {
         .to_vec();
     words.extend((0..500).map(|_| rng.random::<f64>().to_string()));
     for word in words {
-        let row = crate::object(&format!(
+        let row = tina_data::object(&format!(
             r#"{{"a": NaN, "b": [{{"c": {word}}}], "d": "{word}"}}"#
         ))
         .unwrap();
@@ -285,7 +285,7 @@ fn a_column_on_its_own_is_not_split() {
         "sentence\nIt rains.\nWe stay; they go.\n\"So, then\"\n",
     )
     .unwrap();
-    let rows = crate::first_rows(&[crate::SourceFile::Local(path)]).unwrap();
+    let rows = tina_data::first_rows(&[tina_data::SourceFile::Local(path)]).unwrap();
     let cells: Vec<&Value> = rows.iter().map(|row| &row["sentence"]).collect();
     assert_eq!(cells, ["It rains.", "We stay; they go.", "So, then"]);
 }
@@ -391,19 +391,7 @@ fn a_repair_applies_only_with_its_key_which_a_warning_names() {
 
         let repaired = (case.repaired.map(str::to_owned), Vec::new());
         assert_eq!(read_with(&ReaderOptions::DEFAULT, &[case.repair]), repaired);
-        assert_eq!(
-            read_with(
-                without!(
-                    verbatim,
-                    padded_numbers,
-                    all_csv_columns,
-                    table_preambles,
-                    column_types
-                ),
-                &[]
-            ),
-            repaired
-        );
+        assert_eq!(read_with(options_named("default"), &[]), repaired);
     }
     assert!(
         Repair::ALL

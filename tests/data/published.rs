@@ -1,7 +1,15 @@
 //! Tests with the formats of published datasets, annotation tools and APIs.
 
-use super::*;
-use crate::{PromptTemplate, ReaderOptions};
+use tina_config::BadRows;
+use tina_data::{
+    Fields, PromptTemplate, ReaderOptions, RowFormat, Source, SourceExamples, read_examples,
+};
+
+const FEWER_DEFAULTS: &ReaderOptions = &ReaderOptions {
+    more_default_fields: false,
+    structured_answers: false,
+    ..ReaderOptions::DEFAULT
+};
 
 /// Writes `text` to a file called `name`, and reads it with the given question and answer fields.
 fn read(
@@ -131,13 +139,7 @@ fn more_default_fields_add_context_to_prompts_and_filter_rejected_rows() {
         read.examples[0].prompt.clone()
     };
     assert_eq!(prompt(&ReaderOptions::DEFAULT), "Soup is hot.\n\nWhat?");
-    assert_eq!(
-        prompt(crate::options::without!(
-            more_default_fields,
-            structured_answers
-        )),
-        "What?"
-    );
+    assert_eq!(prompt(FEWER_DEFAULTS), "What?");
     let marked = rows(&|n| {
         let decision = if n % 5 == 0 { "reject" } else { "accept" };
         format!(
@@ -150,13 +152,7 @@ fn more_default_fields_add_context_to_prompts_and_filter_rejected_rows() {
         (read.examples.len(), read.report.filtered)
     };
     assert_eq!(count(&ReaderOptions::DEFAULT), (16, 4));
-    assert_eq!(
-        count(crate::options::without!(
-            more_default_fields,
-            structured_answers
-        )),
-        (20, 0)
-    );
+    assert_eq!(count(FEWER_DEFAULTS), (20, 0));
 }
 
 #[test]
@@ -177,13 +173,7 @@ fn other_names_of_roles_and_answers_are_known() {
     let row = serde_json::from_str(preference).expect("a row");
     let answer = |options| Fields::from_rows_as(std::slice::from_ref(&row), options).answer;
     assert_eq!(answer(&ReaderOptions::DEFAULT).as_deref(), Some("chosen"));
-    assert_eq!(
-        answer(crate::options::without!(
-            more_default_fields,
-            structured_answers
-        )),
-        None
-    );
+    assert_eq!(answer(FEWER_DEFAULTS), None);
 }
 
 #[test]
