@@ -131,7 +131,7 @@ fn files_are_read_in_the_encoding_that_their_programs_have_saved() {
             misses.push(found);
         }
         // A dataset is refused where the stream above falls back on the encoding of Windows.
-        let is_ambiguous = text.contains("naïve") || text.starts_with("Koľko");
+        let is_ambiguous = ["naïve", "A naïve café."].contains(&text) || text.starts_with("Koľko");
         match question(label, text, &RowFormat::default()) {
             Ok(found) if found == text => {}
             Err(error) if is_ambiguous && error.contains("data.encoding") => {}
@@ -240,12 +240,75 @@ fn a_stray_byte_is_reported_with_its_line_and_garbles_no_other_wherever_it_is() 
 }
 
 #[test]
-fn the_lines_of_a_concatenated_file_keep_their_own_encoding() {
+fn a_concatenated_file_gets_a_warning_with_both_readings() {
     let western = "Größe für Müller\t1\n".repeat(9);
     let rows = [&WINDOWS_1252.encode(&western).0, "Zoë\t1\n".as_bytes()].concat();
+    let (sender, receiver) = mpsc::channel();
+    let on_guess = move |guess| sender.send(format!("{guess}")).unwrap();
+    let text = io::read_to_string(utf8_noting(Cursor::new(rows), on_guess).unwrap()).unwrap();
+    assert!(text.starts_with(&western), "{text}");
+    let note = receiver.recv().unwrap();
+    assert!(
+        note.contains("\"ZoÃ«\" would be \"Zoë\" in UTF-8"),
+        "{note}"
+    );
+}
+
+fn named(label: &str) -> RowFormat {
+    RowFormat {
+        repairs: Repairs::NONE.with_encoding(Some(label)).unwrap(),
+        ..RowFormat::default()
+    }
+}
+
+#[test]
+fn a_line_that_is_utf8_by_chance_has_the_encoding_of_its_file() {
+    let rows = |label, lines: &[&str]| encoded(label, &(lines.join("\t1\n") + "\t1\n"));
+    for (label, lines) in [
+        ("windows-1251", ["Ні", "Що це таке?", "Це книжка"]),
+        (
+            "windows-1250",
+            [
+                "SPÓŁKA",
+                "Czy mogę zapłacić kartą?",
+                "Dziękuję, proszę pana",
+            ],
+        ),
+    ] {
+        for format in [named(label), RowFormat::default()] {
+            assert_eq!(questions(&rows(label, &lines), &format).unwrap(), lines);
+        }
+    }
+
+    let long = "a".repeat(1 << 20);
+    let lines = ["Ні", "Ні", "Ні", "Ні", &long, "Так"];
+    let format = named("windows-1251");
+    assert!(questions(&rows("windows-1251", &lines), &format).unwrap() == lines);
+    assert_eq!(question("utf-8", "Ні", &format).unwrap(), "Ні");
+}
+
+#[test]
+fn symbols_of_windows_1252_need_no_setting_but_hide_no_polish_name() {
+    let stored = RowFormat {
+        options: options_named("unambiguous"),
+        ..RowFormat::default()
+    };
+    for text in [
+        "Volume in m³ at 20 °C ±1, half is ½ and £5",
+        "It’s “fine” – revenue (£m)",
+        "It’s a naïve “plan”.",
+    ] {
+        for format in [&RowFormat::default(), &stored] {
+            assert_eq!(question("windows-1252", text, format).unwrap(), text);
+        }
+    }
+
+    let polish = "„Małgosia” – tak";
+    let error = question("windows-1250", polish, &RowFormat::default()).unwrap_err();
+    assert!(error.contains("data.encoding"), "{error}");
     assert_eq!(
-        questions(&rows, &RowFormat::default()).unwrap()[8..],
-        ["Größe für Müller", "Zoë"]
+        question("windows-1250", polish, &stored).unwrap(),
+        "„Ma³gosia” – tak"
     );
 }
 

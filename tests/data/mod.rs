@@ -6,6 +6,7 @@ mod hub;
 mod published;
 mod round_trip;
 mod rows;
+mod same_rows;
 mod size_limits;
 mod synthetic;
 mod tables;

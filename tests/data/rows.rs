@@ -422,6 +422,15 @@ fn a_text_file_is_a_corpus_even_if_its_lines_look_like_a_table() {
     lines.push("# A heading, too".to_owned());
     assert_eq!(documents(&lines.join("\r\n\r\n")), lines);
     assert_eq!(documents("{\"text\": \"It rains.\"}\n"), ["It rains."]);
+    assert_eq!(
+        documents("id\tText\tsrc\n1\tIt rains.\tweb\n"),
+        ["It rains."]
+    );
+    let quoted = "\"id\",\"text\"\n\"1\",\"It rains.\"\n";
+    let error = try_read(&[("a.txt", quoted.into())], &format).unwrap_err();
+    assert!(error.contains("the extension .csv"), "{error}");
+    let prose = "We got a letter, message, and parcel.";
+    assert_eq!(documents(prose), [prose]);
     assert_eq!(documents("text\tid\nIt rains.\t1\n"), ["It rains."]);
 }
 
@@ -449,4 +458,49 @@ fn init_reads_a_corpus_and_takes_no_history_for_the_question() {
         said.starts_with("question: \"query\" with history, answer: \"response\""),
         "{said}"
     );
+}
+
+#[test]
+fn a_late_field_is_used_whichever_kind_of_value_comes_first() {
+    let row = |n: usize| json!({"question": format!("Why {n}?"), "answer": "1"});
+    for late in [[0, 1], [1, 0]] {
+        let mut rows = Vec::from_iter((0..USUAL_ROWS + 2).map(row));
+        rows[USUAL_ROWS + late[0]]["context"] = json!({"id": 7, "url": "x"});
+        rows[USUAL_ROWS + late[1]]["context"] = "Ice is cold.".into();
+        let examples = read("a.jsonl", json_lines(&rows)).examples;
+        let prompt = &examples[USUAL_ROWS + late[1]].prompt;
+        assert!(prompt.starts_with("Ice is cold."), "{prompt}");
+    }
+}
+
+#[test]
+fn the_result_of_a_tool_keeps_its_nulls() {
+    let mut messages = chat("Who?", &[call("find", json!({"name": "a", "city": null}))]);
+    messages.as_array_mut().unwrap().extend([
+        json!({"role": "tool", "content": {"manager": null, "id": 3}}),
+        json!({"role": "assistant", "content": "Nobody."}),
+    ]);
+    let example = &read("a.jsonl", json_lines(&[json!({"messages": messages})])).examples[0];
+    let result = example.history()[2].text();
+    assert!(
+        result.contains("manager") && result.contains("null"),
+        "{result}"
+    );
+}
+
+#[test]
+fn a_mark_changes_neither_a_question_for_rewards_nor_an_answer_field() {
+    let masked = json!({"content": "4", "weight": 0});
+    let messages = chat("Sum?", &[json!({"content": "2"}), masked.clone()]);
+    let for_rewards = RowFormat {
+        needs_answer: false,
+        ..RowFormat::default()
+    };
+    let files = [("a.jsonl", json_lines(&[json!({"messages": messages})]))];
+    let example = &try_read(&files, &for_rewards).unwrap().examples[0];
+    assert_eq!((example.earlier.len(), example.answer.text()), (2, "4"));
+
+    let row = json!({"messages": chat("Sum?", &[masked]), "answer": "2"});
+    let example = &read("a.jsonl", json_lines(&[row])).examples[0];
+    assert_eq!((example.reply_mask.len(), example.answer.text()), (0, "2"));
 }

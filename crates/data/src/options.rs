@@ -85,10 +85,13 @@ pub struct ReaderOptions {
 pub enum LegacyEncoding {
     /// The text is refused if its encoding is ambiguous.
     Detected,
-    /// An ambiguous text is read as Windows-1252.
+    /// No text is refused, and one with few letters is read as Windows-1252.
     Guessed,
     Windows1252,
+    /// All of a text is decoded, unless all of it is UTF-8.
     Named(&'static Encoding),
+    /// A text is decoded unless most of it is UTF-8.
+    Fallback(&'static Encoding),
     /// The text passes through, so that the parser can report the line that isn't UTF-8.
     Refused,
 }

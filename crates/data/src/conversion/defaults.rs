@@ -11,7 +11,7 @@ use super::{
     tools::{ToolReader, is_dialogue},
 };
 use crate::{
-    DataError, Fields, PromptTemplate, rewards_need_rows,
+    DataError, Fields, rewards_need_rows,
     rows::{Row, field, text},
 };
 
@@ -117,7 +117,8 @@ impl RowFormat {
 
     /// Returns the format for function-calling rows, or `None` if the run has no tools or the rows
     /// contain no tool calls.
-    pub fn for_tool_calls(
+    pub(crate) fn with_tool_calls(
+        &self,
         config: &RunConfig,
         sample: &[Row],
         fields: &Fields,
@@ -125,11 +126,12 @@ impl RowFormat {
         let Some(tools) = ToolReader::from_config(config)? else {
             return Ok(None);
         };
-        let (data, template) = (&config.data, PromptTemplate::field("question"));
         let format = Self {
             tools: Some(tools),
             keep_row: rewards_need_rows(config),
-            ..Self::new(&data.question_field, &data.answer_field, template)
+            question_field: config.data.question_field.clone(),
+            answer_field: config.data.answer_field.clone(),
+            ..self.clone()
         };
         Ok(Some(format.completed(sample, fields)).filter(|format| format.tools.is_some()))
     }
@@ -147,12 +149,14 @@ impl ToolReader {
         let Some(reader) = &format.tools else {
             return has_dialogue.then(|| Self {
                 options: format.options,
+                is_padded: format.is_padded,
                 ..Self::default()
             });
         };
         let reader = Self {
             rewards_calls: reader.rewards_calls.or(Some(true)),
             options: format.options,
+            is_padded: format.is_padded,
             ..reader.clone()
         };
         let fields = [&*format.question_field, &*format.answer_field];

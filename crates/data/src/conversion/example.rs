@@ -140,7 +140,8 @@ pub fn read_example(
 fn chat(row: &Row, format: &RowFormat) -> Result<Example, ExampleError> {
     let mut row = format.content(row);
     let mut marks = Ok(ReplyMarks::default());
-    if format.options.whole_rows {
+    // Without SFT, no reply is trained on, and a mark must not change the question.
+    if format.options.whole_rows && format.is_for_sft.unwrap_or(format.needs_answer) {
         marks = ReplyMarks::read(&mut row, format);
     }
     let mut example = match &format.tools {
@@ -151,7 +152,7 @@ fn chat(row: &Row, format: &RowFormat) -> Result<Example, ExampleError> {
     match marks.and_then(|marks| marks.before_target(&example)) {
         Ok(mask) => example.reply_mask = mask,
         Err(error) if format.needs_answer => return Err(error.into()),
-        // Without SFT, no reply of the row is trained on.
+        // A suite only needs the prompt.
         Err(_) => {}
     }
     example.template_variables = format.parts.template_variables(&row)?;

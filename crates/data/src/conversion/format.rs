@@ -65,6 +65,8 @@ pub struct RowFormat {
     pub is_chat: bool,
     /// Whether every row needs a reference answer, whatever rewards apply to it.
     pub needs_answer: bool,
+    /// Whether the marks on replies take effect, if not exactly when `needs_answer` is set.
+    pub is_for_sft: Option<bool>,
     /// Whether some row must have `answer_field`, although no single row needs it.
     pub needs_answer_field: bool,
     /// The rewards of this source. If there are any, one of them must apply to each row.
@@ -120,6 +122,7 @@ impl Default for RowFormat {
             repairs: Repairs::NONE,
             is_chat: true,
             needs_answer: true,
+            is_for_sft: None,
             needs_answer_field: false,
             rewards: Vec::new(),
             choice_answer: None,

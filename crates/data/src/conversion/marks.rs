@@ -52,9 +52,13 @@ pub enum MarkError {
     SeveralTargets,
 }
 
-/// Says for each reply of a row whether it is trained on. It is empty if all are.
 #[derive(Default)]
-pub(super) struct ReplyMarks(Vec<bool>);
+pub(super) struct ReplyMarks {
+    /// Says for each reply of a row whether it is trained on. It is empty if all are.
+    marks: Vec<bool>,
+    /// Whether the target is a field of its own, which replaces the conversation's last reply.
+    has_plain_answer: bool,
+}
 
 impl ReplyMarks {
     /// Reads the marks, and ends a conversation that is its own target at the last reply to train on.
@@ -104,12 +108,19 @@ impl ReplyMarks {
         if !marks.contains(&false) {
             marks.clear();
         }
-        Ok(Self(marks))
+        let is_plain =
+            |value: &Value| !value.is_null() && value != "" && raw_messages(value).is_none();
+        let has_plain_answer =
+            question != answer && field(row, answer).as_deref().is_some_and(is_plain);
+        Ok(Self {
+            marks,
+            has_plain_answer,
+        })
     }
 
     /// Returns the marks of the replies before the example's target.
     pub(super) fn before_target(mut self, example: &Example) -> Result<Vec<bool>, MarkError> {
-        if self.0.is_empty() {
+        if self.marks.is_empty() {
             return Ok(Vec::new());
         }
         let history = example.history().iter();
@@ -117,14 +128,19 @@ impl ReplyMarks {
             .filter(|one| one.role == ChatRole::Assistant)
             .count();
         // Only function calling leaves out replies after the target.
-        if self.0.len() < earlier || self.0.len() > earlier + 1 && example.tool_chat.is_none() {
+        if self.marks.len() < earlier
+            || self.marks.len() > earlier + 1 && example.tool_chat.is_none()
+        {
             return Err(MarkError::Unmatched);
         }
-        if self.0.get(earlier) == Some(&false) {
+        if !self.has_plain_answer && self.marks.get(earlier) == Some(&false) {
             return Err(MarkError::MaskedTarget);
         }
-        self.0.truncate(earlier);
-        Ok(self.0)
+        self.marks.truncate(earlier);
+        if !self.marks.contains(&false) {
+            self.marks.clear();
+        }
+        Ok(self.marks)
     }
 }
 

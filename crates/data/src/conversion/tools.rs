@@ -28,7 +28,10 @@ use tina_model_files::ChatMessage;
 use super::{padding::without_padding, traces::reasoning_of};
 use crate::{
     DataError, ReaderOptions,
-    formats::object::{cell, typed_cell},
+    formats::{
+        conversation::main_keys,
+        object::{cell, typed_cell},
+    },
     rows::{Row, field, text},
 };
 
@@ -100,6 +103,8 @@ pub struct ToolReader {
     /// such a response is therefore truncated, so that its last tool call becomes the target.
     pub(super) rewards_calls: Option<bool>,
     pub(super) options: &'static ReaderOptions,
+    /// See [`crate::RowFormat::is_padded`].
+    pub(super) is_padded: bool,
 }
 
 impl ToolList {
@@ -166,6 +171,20 @@ impl ToolReader {
         value.clone()
     }
 
+    /// A message's own content, such as a tool's result, means its nulls unless the file is padded.
+    fn conversation(&self, written: &Value, tools: &ToolList) -> Value {
+        let mut conversation = self.content(written, tools);
+        if !self.is_padded {
+            let messages = conversation.as_array_mut().into_iter().flatten();
+            for (message, written) in messages.zip(written.as_array().into_iter().flatten()) {
+                if let [_, Some(key)] = main_keys(written) {
+                    message[key] = written[key].clone();
+                }
+            }
+        }
+        conversation
+    }
+
     fn shared(&self, value: &Value) -> Result<Arc<ToolList>, ToolListError> {
         let text = match value {
             Value::String(text) => text.clone(),
@@ -209,7 +228,8 @@ impl ToolReader {
         let (question, conversation) =
             find(row, question, &QUESTIONS).ok_or(ToolError::NoConversation)?;
         let listed = self.tools_for_row(row, None)?;
-        let mut dialogue = Dialogue::read(&self.content(&conversation, &listed), self.options)?;
+        let mut dialogue =
+            Dialogue::read(&self.conversation(&conversation, &listed), self.options)?;
         if let Some(system) = system_message(row) {
             dialogue.add_system(&system);
         }

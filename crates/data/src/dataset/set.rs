@@ -104,6 +104,7 @@ pub struct Dataset {
     /// Whether the rows are already tokenized, and so may hold SFT targets as labels.
     is_tokenized: bool,
     are_documents: bool,
+    has_sft: bool,
 }
 
 impl Dataset {
@@ -503,7 +504,9 @@ impl Dataset {
                 bytes.extend((reference.len() as u64).to_le_bytes());
                 bytes.extend(reference.as_bytes());
                 // Other options may give the same text, but SFT then changes its whitespace.
-                if self.options.whole_rows && (self.are_documents || reference.trim() != reference)
+                if self.has_sft
+                    && self.options.whole_rows
+                    && (self.are_documents || reference.trim() != reference)
                 {
                     bytes.push(b' ');
                 }

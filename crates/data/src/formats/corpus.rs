@@ -2,6 +2,7 @@
 
 use super::{
     csv::SEPARATORS,
+    field_names::{is_question, is_text},
     text::{Text, checked, is_blank},
 };
 use crate::rows::{RawRow, Row, Rows, from_lines, is_empty};
@@ -18,7 +19,13 @@ pub(crate) fn is_in(start: &[u8]) -> bool {
         line => line.starts_with(b"{"),
     };
     let mut cells = first.split(|byte| SEPARATORS.contains(byte));
-    !is_json && !cells.any(|cell| matches!(cell.trim_ascii_end(), b"text" | b"question"))
+    !is_json && !cells.any(names_texts)
+}
+
+/// The tests of names disregard quotes. A bare word after a comma and a space is prose.
+fn names_texts(cell: &[u8]) -> bool {
+    let name = String::from_utf8_lossy(cell);
+    (!name.starts_with(' ') || name.starts_with(" \"")) && (is_text(&name) || is_question(&name))
 }
 
 /// Reads each line as a row with the field `text`.

@@ -4,9 +4,12 @@
 use std::{borrow::Cow, collections::BTreeSet, fmt};
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
-use encoding_rs::{Encoding, ISO_8859_2, WINDOWS_1250, WINDOWS_1251, WINDOWS_1252, WINDOWS_1254};
+use encoding_rs::{
+    Encoding, ISO_8859_2, UTF_8, WINDOWS_1250, WINDOWS_1251, WINDOWS_1252, WINDOWS_1254,
+};
 use serde::{Deserialize, Serialize};
 
+use super::text::BUFFER;
 use crate::options::LegacyEncoding;
 
 /// The detector is trusted if its guess rests on this many different letters, or on this many words.
@@ -20,16 +23,26 @@ const MAX_WORDS: usize = 20_000;
 pub struct GuessedEncoding {
     pub name: String,
     word: String,
+    /// A word of the first line that is also valid UTF-8, as it is read and as it would be in UTF-8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) twofold_line: Option<[String; 2]>,
 }
 
 impl fmt::Display for GuessedEncoding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, word } = self;
+        let Self { name, word, .. } = self;
         write!(
             f,
             "not UTF-8, so it is read as {name}, as in {word:?}; if that is wrong, set data.encoding, or save \
              the file as UTF-8"
-        )
+        )?;
+        if let Some([read, utf8]) = &self.twofold_line {
+            write!(
+                f,
+                ". It may mix two encodings: {read:?} would be {utf8:?} in UTF-8"
+            )?;
+        }
+        Ok(())
     }
 }
 
@@ -50,50 +63,77 @@ pub(super) struct AmbiguousEncoding {
 pub(super) fn convert(
     bytes: &[u8],
     legacy: LegacyEncoding,
+    is_mostly_utf8: bool,
     on_guess: impl FnOnce(GuessedEncoding),
 ) -> Result<Vec<u8>, AmbiguousEncoding> {
     let words = words(bytes);
     let encoding = match legacy {
-        LegacyEncoding::Named(encoding) => encoding,
+        LegacyEncoding::Named(encoding) | LegacyEncoding::Fallback(encoding) => encoding,
         LegacyEncoding::Detected => detect(&words)?,
-        LegacyEncoding::Guessed => detect(&words).unwrap_or_else(|doubt| doubt.usual),
+        LegacyEncoding::Guessed => guess(&bytes[..bytes.len().min(2 * BUFFER)]),
         LegacyEncoding::Windows1252 | LegacyEncoding::Refused => WINDOWS_1252,
     };
-    if legacy != LegacyEncoding::Named(encoding) {
-        let high_bytes = |word: &&&[u8]| word.iter().filter(|byte| !byte.is_ascii()).count();
-        let shown = words.iter().max_by_key(high_bytes).copied();
-        on_guess(GuessedEncoding {
-            name: encoding.name().to_owned(),
-            word: read(encoding, shown.unwrap_or_default())
-                .chars()
-                .take(40)
-                .collect(),
-        });
+    let is_named = matches!(
+        legacy,
+        LegacyEncoding::Named(_) | LegacyEncoding::Fallback(_)
+    );
+    if !is_named || is_mostly_utf8 {
+        on_guess(GuessedEncoding::new(encoding, bytes, &words));
     }
 
-    // A concatenated file may have lines of UTF-8 too. Only those of a multi-byte encoding are valid by chance.
-    let keeps_utf8 = encoding.is_single_byte()
-        && matches!(legacy, LegacyEncoding::Detected | LegacyEncoding::Named(_));
     let is_unused = |c: char| ('\u{80}'..'\u{a0}').contains(&c);
     let mut text = Vec::with_capacity(bytes.len());
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-        let is_kept = line.is_ascii() || keeps_utf8 && str::from_utf8(line).is_ok();
         match encoding.decode_without_bom_handling_and_without_replacement(line) {
-            Some(read) if !is_kept && !read.contains(is_unused) => text.extend(read.as_bytes()),
+            Some(read) if !line.is_ascii() && !read.contains(is_unused) => {
+                text.extend(read.as_bytes())
+            }
             _ => text.extend(line),
         }
     }
     Ok(text)
 }
 
+impl GuessedEncoding {
+    fn new(encoding: &'static Encoding, bytes: &[u8], words: &BTreeSet<&[u8]>) -> Self {
+        // A wrong guess shows best in a word that the most alike encodings read differently.
+        let doubt = |word: &&&[u8]| {
+            let high_bytes = word.iter().filter(|byte| !byte.is_ascii()).count();
+            (
+                read(WINDOWS_1250, word) != read(WINDOWS_1252, word),
+                high_bytes,
+            )
+        };
+        let word = words.iter().max_by_key(doubt).copied().unwrap_or_default();
+        let shown = |encoding: &'static Encoding, bytes: &[u8]| {
+            String::from_iter(read(encoding, bytes).chars().take(40))
+        };
+
+        // Nothing tells a line that is valid by chance from one that was appended from a file of UTF-8.
+        let mut lines = bytes.split(|byte| *byte == b'\n');
+        let line = lines.find(|line| !line.is_ascii() && str::from_utf8(line).is_ok());
+        let part = line.and_then(|line| line.split(is_separator).find(|word| !word.is_ascii()));
+        Self {
+            name: encoding.name().to_owned(),
+            word: shown(encoding, word),
+            twofold_line: part.map(|part| [shown(encoding, part), shown(UTF_8, part)]),
+        }
+    }
+}
+
 fn read<'a>(encoding: &'static Encoding, bytes: &'a [u8]) -> Cow<'a, str> {
     encoding.decode_without_bom_handling(bytes).0
 }
 
-/// Returns the different words that aren't UTF-8. No encoding has these separators inside a character.
+/// No encoding has these separators inside a character.
+fn is_separator(byte: &u8) -> bool {
+    *byte < b'0' || (b':'..b'@').contains(byte)
+}
+
+/// Returns the different words that aren't UTF-8.
 fn words(bytes: &[u8]) -> BTreeSet<&[u8]> {
     let mut words = BTreeSet::new();
-    for word in bytes.split(|byte| *byte < b'0' || (b':'..b'@').contains(byte)) {
+    for word in bytes.split(is_separator) {
         if words.len() < MAX_WORDS && str::from_utf8(word).is_err() {
             words.insert(word);
         }
@@ -101,14 +141,55 @@ fn words(bytes: &[u8]) -> BTreeSet<&[u8]> {
     words
 }
 
+fn is_telling(text: &[u8]) -> bool {
+    BTreeSet::from_iter(text.iter().filter(|byte| !byte.is_ascii())).len() >= MIN_LETTERS
+}
+
+/// Returns the words that have a letter beyond ASCII in Windows-1252.
+fn accented_words(text: &[u8]) -> Vec<u8> {
+    let is_letter = |byte: &u8| *byte >= 0xc0 && char::from(*byte).is_alphabetic();
+    let words = text.split_inclusive(|byte| *byte < b'0');
+    Vec::from_iter(words.filter(|word| word.iter().any(is_letter))).concat()
+}
+
+/// Guesses without ever refusing, as stored runs did. The detector takes `£m` for Polish and `naïve` for
+/// Latvian, so a text with few accents gets the hint that it is Western.
+fn guess(text: &[u8]) -> &'static Encoding {
+    if !is_telling(text) {
+        return WINDOWS_1252;
+    }
+    let accented = accented_words(text);
+    let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
+    if !is_telling(&accented) {
+        detector.feed(text, false);
+        return detector.guess(Some(b"uk"), Utf8Detection::Deny);
+    }
+    detector.feed(&accented, false);
+    detector.guess(None, Utf8Detection::Deny)
+}
+
 /// Returns the detector's guess if it has enough evidence, or else Excel's Windows-1252 if no word has two
 /// readings.
 fn detect(words: &BTreeSet<&[u8]>) -> Result<&'static Encoding, AmbiguousEncoding> {
-    let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-    for word in words {
-        detector.feed(word, false);
-        detector.feed(b" ", false);
+    let text = Vec::from_iter(words.iter().flat_map(|word| [*word, b" "])).concat();
+    if is_telling(&text) && !is_telling(&accented_words(&text)) && guess(&text) == WINDOWS_1252 {
+        // A symbol may belong to a unit, as in `cm³`, but not to a longer word, as in `Ma³gosia`.
+        // Only the `¿` of Spanish starts one.
+        let is_symbol = |byte: &u8| (0xa1..0xc0).contains(byte);
+        for word in words.iter().flat_map(|word| word.split(u8::is_ascii_digit)) {
+            let letters = word
+                .iter()
+                .filter(|byte| byte.is_ascii_alphabetic())
+                .count();
+            if letters >= MIN_LETTERS && !word.starts_with(b"\xbf") && word.iter().any(is_symbol) {
+                check_one_reading(&[word], WINDOWS_1252, WINDOWS_1250, WINDOWS_1250)?;
+            }
+        }
+        return Ok(WINDOWS_1252);
     }
+
+    let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
+    detector.feed(&text, false);
     let guess = detector.guess(None, Utf8Detection::Deny);
 
     // A symbol among digits, as in `£5`, is no word, and what is the same in Windows-1252 is no evidence.

@@ -46,13 +46,19 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 impl FileReading {
     /// Decodes a file's text to UTF-8, and remembers if its encoding had to be guessed.
     pub(crate) fn decode(&self, input: impl Read + Send + 'static) -> io::Result<Text> {
-        let named = self.repairs.encoding.map(LegacyEncoding::Named);
-        let legacy = named.unwrap_or(self.options.legacy_encoding);
+        let legacy = match self.repairs.encoding {
+            Some(named) if self.options.whole_rows => LegacyEncoding::Named(named),
+            Some(named) => LegacyEncoding::Fallback(named),
+            None => self.options.legacy_encoding,
+        };
         let guesses = self.guesses.clone();
         text::decode(input, legacy, text::BUFFER, move |guess| {
             let mut guesses = lock(&guesses);
-            if guesses.iter().all(|known| known.name != guess.name) {
-                guesses.push(guess);
+            match guesses.iter_mut().find(|known| known.name == guess.name) {
+                Some(known) => {
+                    known.twofold_line = known.twofold_line.take().or(guess.twofold_line)
+                }
+                None => guesses.push(guess),
             }
         })
     }

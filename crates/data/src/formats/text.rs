@@ -113,6 +113,11 @@ impl<F: FnMut(GuessedEncoding)> Converted<F> {
         let mut start = self.input.by_ref().take(self.block_bytes as u64);
         start.read_to_end(&mut block)?;
         self.input.read_until(b'\n', &mut block)?;
+        // The first letters of a named encoding may be valid UTF-8 by chance, so the whole file decides.
+        let is_named = matches!(self.legacy, LegacyEncoding::Named(_));
+        if is_named && !block.is_ascii() {
+            self.input.read_to_end(&mut block)?;
+        }
         if let Ok(text) = str::from_utf8(&block) {
             self.valid_bytes += continuations(text);
             return Ok(block);
@@ -125,10 +130,12 @@ impl<F: FnMut(GuessedEncoding)> Converted<F> {
             self.valid_bytes += continuations(chunk.valid());
         }
         // A few damaged characters among many valid ones are no other encoding, and neither is a binary file.
-        if invalid_bytes <= self.valid_bytes || block.contains(&0) {
+        let is_mostly_utf8 = invalid_bytes <= self.valid_bytes;
+        if is_mostly_utf8 && !is_named || block.contains(&0) {
             return Ok(block);
         }
-        encoding::convert(&block, self.legacy, &mut self.on_guess).map_err(Error::other)
+        encoding::convert(&block, self.legacy, is_mostly_utf8, &mut self.on_guess)
+            .map_err(Error::other)
     }
 }
 

@@ -91,7 +91,7 @@ struct DedupKeys {
     prompt: TextHash,
     question: TextHash,
     answer: u64,
-    /// The hash of all that rewards read: the reference answer, and the row if they get it.
+    /// The hash of all that training reads: the reference answer, the mask, and the row if rewards get it.
     scored: u64,
     near: u64,
 }
@@ -387,6 +387,8 @@ impl DedupKeys {
         example.answer.text().hash(&mut answer);
         let mut scored = answer.clone();
         scored_row.hash(&mut scored);
+        // The keys of the prompt lack the mask, so that no variant of a held-out row is trained on.
+        example.reply_mask.hash(&mut scored);
         Self {
             prompt: if is_document || example.prompt == example.question {
                 question

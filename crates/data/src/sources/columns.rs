@@ -3,6 +3,7 @@
 use std::{
     collections::HashSet,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    mem::discriminant,
 };
 
 use rayon::prelude::*;
@@ -100,13 +101,13 @@ fn type_reader(files: &[SourceFile], format: &RowFormat) -> Option<fn(Row) -> Co
     (has_function && files.iter().all(SourceFile::is_json)).then_some(ColumnTypes::from_json)
 }
 
-/// Hashes all that decides whether a row's fields are used: their names, whether they have text, and the
-/// keys and kinds of messages and of their parts.
+/// Hashes all that decides whether a row's fields are used: their names and kinds, whether they have text,
+/// and the keys and kinds of messages and of their parts.
 fn shapes(row: &Row) -> HashSet<u64> {
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
     let mut shapes = HashSet::new();
     for (name, value) in row {
-        shapes.insert(hasher.hash_one((name, words(value))));
+        shapes.insert(hasher.hash_one((name, discriminant(value), words(value))));
         for message in raw_messages(value).unwrap_or_default().iter() {
             let speaker = [&message["role"], &message["from"]];
             for (key, inner) in message.as_object().into_iter().flatten() {

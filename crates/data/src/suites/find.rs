@@ -87,6 +87,7 @@ impl<'a> SuiteFinder<'a> {
         };
         Ok(Suite {
             accepts_doubts: false,
+            whole_rows: true,
             name,
             source,
             style: builtin.map_or(self.file_style, |_| self.benchmark_style),

@@ -98,16 +98,20 @@ pub(super) fn read(
 }
 
 fn options_for(suite: &Suite) -> &'static ReaderOptions {
-    const ACCEPTING: ReaderOptions = ReaderOptions {
+    const EARLIER: ReaderOptions = ReaderOptions {
         legacy_encoding: LegacyEncoding::Guessed,
-        refuses_doubtful_escapes: false,
         whole_rows: false,
         ..ReaderOptions::DEFAULT
     };
-    if suite.accepts_doubts {
-        &ACCEPTING
-    } else {
-        &ReaderOptions::DEFAULT
+    const ACCEPTING: ReaderOptions = ReaderOptions {
+        refuses_doubtful_escapes: false,
+        ..EARLIER
+    };
+    // No run that reads whole rows has begun with doubts.
+    match (suite.whole_rows, suite.accepts_doubts) {
+        (true, _) => &ReaderOptions::DEFAULT,
+        (false, false) => &EARLIER,
+        (false, true) => &ACCEPTING,
     }
 }
 
@@ -170,9 +174,15 @@ impl<'a> SuiteReader<'a> {
             .with_encoding(config.data.encoding.as_deref())?;
         let mut sample = first_rows_as(files, options_for(suite), repairs)?;
         let mut fields = Fields::from_rows(&sample).with_labels(files);
+        let base = RowFormat {
+            options: options_for(suite),
+            is_padded: suite.whole_rows && files.iter().any(SourceFile::is_parquet),
+            is_for_sft: Some(config.has_sft()),
+            ..RowFormat::default()
+        };
         let of_calls = match suite.builtin {
             Some(_) => None,
-            None => RowFormat::for_tool_calls(config, &sample, &fields)?,
+            None => base.with_tool_calls(config, &sample, &fields)?,
         };
         let has_calls = of_calls.is_some();
 
@@ -184,7 +194,7 @@ impl<'a> SuiteReader<'a> {
             PromptStyle::Config => parse_template(&config.data.prompt_template, suite)?,
         };
         let mut bare = RowFormat::new(question, answer, template);
-        bare.options = options_for(suite);
+        (bare.options, bare.is_for_sft) = (base.options, base.is_for_sft);
         bare.repairs = repairs;
         bare.needs_answer = needs_answers(suite, config);
         bare.keep_row = rewards_need_rows(config);

@@ -27,8 +27,10 @@ pub struct Suite {
     pub style: PromptStyle,
     /// The built-in benchmark that the suite or its file is named after.
     pub(super) builtin: Option<&'static str>,
-    /// Whether doubtful escapes and encodings are read as they are, for a run that has begun that way.
+    /// Whether doubtful escapes are read as they are, for a run that has begun that way.
     pub(crate) accepts_doubts: bool,
+    /// The [`crate::ReaderOptions::whole_rows`] of the run, so that a row gives the same prompt as in training.
+    pub(crate) whole_rows: bool,
 }
 
 impl Suite {

@@ -12,6 +12,8 @@ use tina_reply::calls::{self, ToolCalls};
 const RELEASE_7C7E8298: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "unambiguous",
+    // It refused some files, but read all others like this.
+    legacy_encoding: LegacyEncoding::Guessed,
     whole_rows: false,
     column_fallbacks: with_fewer_guesses,
     ..ReaderOptions::DEFAULT
@@ -20,7 +22,6 @@ const RELEASE_7C7E8298: ReaderOptions = ReaderOptions {
 const RELEASE_9B881CC1: ReaderOptions = ReaderOptions {
     // Its runs have stored this name.
     name: "typed",
-    legacy_encoding: LegacyEncoding::Guessed,
     scored_variants: false,
     refuses_doubtful_escapes: false,
     ..RELEASE_7C7E8298

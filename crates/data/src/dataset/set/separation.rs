@@ -11,7 +11,7 @@ use tina_reward::task::TaskName;
 use crate::{
     DataError, PromptFrame, PromptHash, PromptRenderer, PromptSet,
     prompts::{near_duplicates::normalized_text, packed::PackedPrompts},
-    suites::SuiteFinder,
+    suites::{Suite, SuiteFinder},
 };
 
 /// What the split of a dataset must know beyond the dataset. A run stores this as JSON with these
@@ -34,11 +34,13 @@ impl Separation {
         base_model: &TextModel,
     ) -> Result<(), DataError> {
         for suite in SuiteFinder::for_training(config).find_all(&config.eval.suites)? {
+            let current = suite.as_in_training();
+            // A fork may have inherited rules that read what a new run refuses.
+            let mut earlier = current.clone();
+            (earlier.whole_rows, earlier.accepts_doubts) = (false, true);
+            let render = |suite: &Suite| suite.render(config, base_model, usize::MAX);
             // A suite that the run's templates can't render has no prompt in common with its dataset.
-            let mut as_in_training = suite.as_in_training();
-            // Whoever loads the suite to evaluate it refuses those.
-            as_in_training.accepts_doubts = true;
-            let Ok(rendered) = as_in_training.render(config, base_model, usize::MAX) else {
+            let Ok(rendered) = render(&current).or_else(|_| render(&earlier)) else {
                 continue;
             };
             let frame = PromptRenderer::new(config, &mut base_model.clone())?.frame(config);

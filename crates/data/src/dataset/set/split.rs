@@ -86,6 +86,7 @@ impl Dataset {
             shuffle: config.data.shuffle,
             is_tokenized: config.data.tokenized,
             are_documents: config.data.task == Some(TaskName::Document),
+            has_sft: config.has_sft(),
             balances_labels: config.data.balance_labels,
             batch_sizes: BatchSizes::constant(config.algorithm.prompts_per_step.into()),
             ..Self::default()

@@ -64,6 +64,7 @@ impl LoadedSuite {
         let mut loaded = Vec::new();
         for mut suite in SuiteFinder::for_training(config).find_all(&config.eval.suites)? {
             suite.accepts_doubts = !data.options.refuses_doubtful_escapes;
+            suite.whole_rows = data.options.whole_rows;
             loaded.push(Self::load(&suite, config, base_model, data)?);
         }
         Ok(loaded)
