@@ -328,7 +328,7 @@ fn check_reuse(config: ModelConfig) {
     let (rows, targets, _) = rows();
     let token = decoder.pass_memory(&PassShape::at_most(1, 1), None);
 
-    for (seed, tokens) in [(1, 2), (2, 7), (3, 7), (4, 100), (5, 100)] {
+    for (seed, tokens) in [(1, 2), (2, 4), (3, 4), (4, 100), (5, 100)] {
         let adapter = Adapter::random(3, &config, seed).unwrap();
         let computed = results(&adapter);
         share(&decoder, &adapter, tokens * token.activations(token.layers));

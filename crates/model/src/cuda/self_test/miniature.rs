@@ -34,6 +34,9 @@ const MAX_WINDOW: usize = 24;
 /// A delta net's decays and step sizes get weights this many times as large as usual. Their share of
 /// the gradient would otherwise be within the tolerance.
 const GATE_GAIN: f32 = 4.0;
+/// With shared keys and values, the model has twice as many layers, each of which adds rounding errors.
+/// The norms of their results are scaled by this, to leave the same room within the tolerances.
+const RESULT_GAIN: f32 = 0.5;
 /// Random logits are small, so only a low cap changes them.
 const MAX_SOFTCAP: f32 = 3.0;
 const POSITIONS: usize = 512;
@@ -77,7 +80,14 @@ impl Miniature {
         // With weights that bf16 can hold, both devices compute with the same numbers.
         for (name, tensor) in &mut weights.0 {
             let is_gate = name.contains("in_proj_a") || name.contains("in_proj_b");
-            let gain = if is_gate { GATE_GAIN } else { 1.0 };
+            let is_result_norm = name.contains("result_norm") || name.contains("post_per_layer");
+            let gain = if is_gate {
+                GATE_GAIN
+            } else if is_result_norm && config.shared_kv.is_some() {
+                RESULT_GAIN
+            } else {
+                1.0
+            };
             let values = tensor.flatten_all()?.to_vec1::<f32>()?;
             let rounded = values
                 .into_iter()

@@ -16,13 +16,12 @@ use crate::{
     cuda::{GRAPH, MATMUL},
 };
 
-/// These kernels leave a recurrent state or a gradient for a later pass, so a correct result in one check
-/// doesn't clear them.
-const DELAYED: [&str; 4] = [
+/// These kernels leave a recurrent state for the next pass, so a correct result in one check doesn't
+/// clear them.
+const STATE_WRITERS: [&str; 3] = [
     "conv_state_update",
     "delta_net_save_inputs",
     "gated_delta_rule",
-    "softcap_backward",
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -137,26 +136,23 @@ fn suspects<'a>(results: &'a [CheckResult], parts: &[Part]) -> Vec<&'a str> {
     let Some((failed, passed)) = results.split_last() else {
         return Vec::new();
     };
-    let cleared: BTreeSet<&String> = passed.iter().flat_map(|check| &check.launched).collect();
-    let all: Vec<&String> = failed
-        .launched
-        .iter()
-        .filter(|name| *name != GRAPH)
-        .collect();
-    let in_part: Vec<&String> = all
+    let launched = |check: &'a CheckResult| check.launched.iter().map(String::as_str);
+    let mut cleared: BTreeSet<&str> = passed.iter().flat_map(launched).collect();
+    let mut all: Vec<&str> = launched(failed).filter(|name| *name != GRAPH).collect();
+    // The forward pass launches `softcap_backward`, but only the first check of a gradient sees its result.
+    if all.contains(&"token_logprobs_backward") && !cleared.contains("token_logprobs_backward") {
+        all.extend(cleared.take("softcap_backward"));
+    }
+    let in_part: Vec<&str> = all
         .iter()
         .copied()
         .filter(|name| parts_of(name).iter().any(|part| parts.contains(part)))
         .collect();
-    let new: Vec<&String> = in_part
+    let new: Vec<&str> = in_part
         .iter()
         .copied()
-        .filter(|name| !cleared.contains(name) || DELAYED.contains(&name.as_str()))
+        .filter(|name| !cleared.contains(name) || STATE_WRITERS.contains(name))
         .collect();
     let narrowest = [new, in_part].into_iter().find(|names| !names.is_empty());
-    narrowest
-        .unwrap_or(all)
-        .into_iter()
-        .map(String::as_str)
-        .collect()
+    narrowest.unwrap_or(all)
 }

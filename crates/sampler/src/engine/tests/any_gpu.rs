@@ -54,7 +54,6 @@ on_gpu! {
     grammar::a_completion_is_one_of_the_choices_and_their_probabilities_add_up_to_1
     memory::one_sequence_goes_on_whatever_it_takes
     memory::slots_grow_while_all_are_in_use_and_shrink_when_memory_is_tight
-    shared_kv::cached_turns_and_queued_passes_change_no_bit
     swap::caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile
     swap::what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter
     swap::exact_samples_end_under_their_version_and_a_new_adapter_waits_for_them

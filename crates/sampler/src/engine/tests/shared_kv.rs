@@ -1,7 +1,7 @@
 //! Tests drafts, prefix caching and queued passes with Gemma 4, whose layers share keys and values,
 //! have heads of two sizes, and read per-layer embeddings from the host.
 
-use tina_gpu_emulator::has_gpu;
+use tina_gpu_emulator::with_gpu;
 use tina_model::ModelConfig;
 
 use super::{
@@ -31,11 +31,10 @@ pub(super) fn drafts_change_no_bit() {
 }
 
 #[test]
-pub(super) fn cached_turns_and_queued_passes_change_no_bit() {
+fn cached_turns_change_no_bit() {
     let decoder = gemma4();
     let expected = without_reuse(&decoder, 2, 2);
-    assert!(!has_gpu() || launches_of("gather_tokens") > 0);
-    // With one slot, no pass is queued for the first conversation, because the second waits.
+    // With one slot, a GPU queues no pass for the first conversation, because the second waits.
     let mut fixture = EngineFixture::with(&decoder, long(1));
     let mut conversations = Conversations::new(2);
     for (turn, (completions, all)) in expected.into_iter().enumerate() {
@@ -43,4 +42,13 @@ pub(super) fn cached_turns_and_queued_passes_change_no_bit() {
         assert_eq!(found, completions, "turn {turn}");
         assert!(turn == 0 || rows < all, "{rows} of {all} rows");
     }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn cached_turns_and_queued_passes_change_no_bit_on_a_gpu() -> Result<(), String> {
+    with_gpu(|| {
+        cached_turns_change_no_bit();
+        assert!(launches_of("gather_tokens") > 0);
+    })
 }
