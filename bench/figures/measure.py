@@ -21,7 +21,7 @@ import cores
 import dips
 import distillation
 import dry_runs
-import families
+import family_race
 import gradient_filter
 import gsm8k
 import gsm8k_360m
@@ -91,9 +91,9 @@ TABLES = {
     "gsm8k_race_amx": Benchmark(gsm8k_race.measure_both, (gsm8k_race.DATASET,)),
     "trl_race": Benchmark(trl_race.measure),
     "trl_race_sft": Benchmark(trl_race.measure_sft, (gradient_filter.DATASET,)),
-    "family_turns": Benchmark(families.measure_turns),
-    "family_training": Benchmark(families.measure_training),
-    "family_grpo": Benchmark(families.measure_grpo),
+    "family_turns": Benchmark(family_race.measure_turns),
+    "family_training": Benchmark(family_race.measure_training),
+    "family_grpo": Benchmark(family_race.measure_grpo),
     "torch_race": Benchmark(torch_race.measure),
     "gradient_filter": Benchmark(gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Benchmark(tasks.measure, tasks.DATASETS),

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Times the second step of TRL's SFTTrainer or GRPOTrainer on a CPU, alone or with Unsloth's CPU backend.
 
-Prints a JSON object with its seconds and the peak memory. `bench/figures/families.py` runs this script.
+Prints a JSON object with its seconds and the peak memory. `bench/figures/family_race.py` runs this script.
 """
 
 import argparse
