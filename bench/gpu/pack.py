@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Packs the stages of run.py for a GPU machine without a network or Cargo, in parts of at most 30 MB.
+"""Packs the stages of run.py for a GPU machine without a network or Cargo, in parts of at most 25 MB.
 
 A part's name has the digest of what it was made from. Parts that are already in OUT are reused.
 """
@@ -29,7 +29,7 @@ from real_model import TEXT
 from unpack import COMPRESSED_WEIGHTS, MANIFEST, compress_weights
 
 HERE = Path(__file__).resolve().parent
-PART_BYTES = 30_000_000
+PART_BYTES = 25_000_000
 # The large dictionary finds the code that the binaries have in common.
 XZ_FILTERS = [{"id": lzma.FILTER_X86}, {"id": lzma.FILTER_LZMA2, "preset": 2, "dict_size": 96 << 20}]
 
