@@ -164,10 +164,7 @@ impl SourceSpec {
                     .map(|text| Filter::parse(text))
                     .collect::<Result<_, _>>()?,
                 answers: *or(&own.answer, &data.answer),
-                keep_row: rewards_need_rows(config)
-                    || teacher_needs_rows(config)
-                    || config.has_environment()
-                    || config.sft.solution_field.is_some(),
+                keep_row: needs_rows(config),
                 is_task: config.has_environment(),
                 is_tokenized: data.tokenized,
                 ..RowFormat::default()
@@ -179,6 +176,14 @@ impl SourceSpec {
             limit: *or(&own.limit, &data.limit),
         })
     }
+}
+
+/// Whether anything reads an example's row after its prompt has been rendered.
+fn needs_rows(config: &RunConfig) -> bool {
+    rewards_need_rows(config)
+        || teacher_needs_rows(config)
+        || config.has_environment()
+        || config.sft.solution_field.is_some()
 }
 
 /// Whether a source names its own answer field in a run that accepts rows without an answer. A wrong name

@@ -59,6 +59,16 @@ impl Chunk<'_> {
     }
 }
 
+impl EarlyBackward {
+    /// Starts with no targets, for final hidden states of this many floats.
+    fn empty(hidden_floats: usize) -> Self {
+        Self {
+            logprob_grads: Vec::new(),
+            d_hidden: temporary_zeros(hidden_floats),
+        }
+    }
+}
+
 impl CpuModel {
     /// The number of rows whose logits are computed at a time. With vocabularies of about 50,000
     /// tokens, 64 rows fit into the processor's cache. AMX gets twice as many, because it would
@@ -172,10 +182,7 @@ impl CpuModel {
                 resize_buffer(buffer, targets.len() * vocab);
             } else if saved.requires_grad && predict.is_some() {
                 w_out = Some(self.output().for_gradients(&mut transposed));
-                early = Some(EarlyBackward {
-                    logprob_grads: Vec::new(),
-                    d_hidden: temporary_zeros(saved.hidden.len()),
-                });
+                early = Some(EarlyBackward::empty(saved.hidden.len()));
             }
 
             for chunk in self.chunks(targets, allowed) {

@@ -1,6 +1,6 @@
 //! Prefix caching for recurrent layers. Keys and values can be reused up to any token, but a state only
 //! at the token where it was saved. States are large, so they are saved only where a prompt is likely to
-//! go on (as in Marconi, arXiv 2411.19379):
+//! go on:
 //!
 //! - where a prompt leaves the prefix that it shares with others
 //! - in conversations, at the end of each completion and shortly before the end of each prompt

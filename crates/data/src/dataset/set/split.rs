@@ -57,9 +57,7 @@ impl Dataset {
         if separation.drops_near_duplicates(config) {
             near_duplicates::remove(near_keys, &held_out, &mut pools, &mut report.sources);
         }
-        for (pool, report) in pools.iter_mut().zip(&mut report.sources) {
-            report.in_suites = overlap.remove_suites(pool);
-        }
+        remove_suites(&overlap, &mut pools, &mut report.sources);
         let mut sft = SftPrompts::default();
         if let Some(mut source) = index.sft {
             source.report.in_suites = overlap.remove_suites(&mut source.prompts);
@@ -91,6 +89,13 @@ impl Dataset {
             batch_sizes: BatchSizes::constant(config.algorithm.prompts_per_step.into()),
             ..Self::default()
         })
+    }
+}
+
+/// Removes the prompts of evaluation suites from each pool, and counts them in its source's report.
+fn remove_suites(overlap: &Overlap<'_>, pools: &mut [Vec<u32>], reports: &mut [SourceReport]) {
+    for (pool, report) in pools.iter_mut().zip(reports) {
+        report.in_suites = overlap.remove_suites(pool);
     }
 }
 

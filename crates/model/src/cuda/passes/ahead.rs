@@ -112,24 +112,12 @@ impl CudaModel {
             .adapter
             .map(|adapter| prepare_adapter(&self.gpu, adapter, &self.config))
             .transpose()?;
-        let specs = plain_specs(pass);
-        let mut found = None;
-        if let Some(mut queued) = lookahead(cache)?.queued.take() {
-            let is_same =
-                queued.adapter.as_ref().map(Arc::as_ptr) == adapter.as_ref().map(Arc::as_ptr);
-            let rows = specs.and_then(|specs| queued.rows_of(cache, pass, specs));
-            if let Some((specs, rows)) = specs.zip(rows)
-                && is_same
-                && self.apply_masks(&mut queued, &rows, specs)?
-            {
-                found = Some((queued.results, rows));
-            } else {
-                lookahead(cache)?.spare.push(queued.results);
-            }
-        }
+        let found = self.take_queued(cache, pass, adapter.as_ref())?;
         cache.forget_queued_rows();
 
-        let Some(specs) = specs else { return Ok(None) };
+        let Some(specs) = plain_specs(pass) else {
+            return Ok(None);
+        };
         let queues_next = next_uniforms.len() == specs.len();
         let (mut results, rows) = match found {
             Some(found) => found,
@@ -172,6 +160,27 @@ impl CudaModel {
                 .collect(),
         });
         Ok(Some(sampled))
+    }
+
+    /// Removes the queued pass. If it has computed `pass`, returns its results and the row of each sequence.
+    fn take_queued(
+        &self,
+        cache: &mut KvCache,
+        pass: &SamplingPass<'_>,
+        adapter: Option<&Arc<CudaAdapter>>,
+    ) -> Result<Option<(Results, Vec<usize>)>> {
+        let Some(mut queued) = lookahead(cache)?.queued.take() else {
+            return Ok(None);
+        };
+        if queued.adapter.as_ref().map(Arc::as_ptr) == adapter.map(Arc::as_ptr)
+            && let Some(specs) = plain_specs(pass)
+            && let Some(rows) = queued.rows_of(cache, pass, specs)
+            && self.apply_masks(&mut queued, &rows, specs)?
+        {
+            return Ok(Some((queued.results, rows)));
+        }
+        lookahead(cache)?.spare.push(queued.results);
+        Ok(None)
     }
 
     /// Samples these `rows` of a queued pass again if `specs` have token masks. Returns false if another

@@ -175,6 +175,15 @@ fn backward_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
     both
 }
 
+/// Each token of a training pass attends to itself and to all tokens before it.
+fn attended_keys(rows: &PackedRows) -> Attended {
+    let keys = rows.positions.iter().map(|position| *position as usize + 1);
+    Attended {
+        prefill: keys.sum(),
+        decoding: 0,
+    }
+}
+
 impl TrainingPlan {
     pub(crate) fn new(gpu: &Gpu, config: &ModelConfig, rows: &PackedRows) -> Result<Self> {
         let (segments, heads) = (&rows.segments, config.shape_of_heads());
@@ -234,14 +243,7 @@ impl TrainingPlan {
                 ..Step::default()
             },
             pages: layout.pages,
-            attended: Attended {
-                prefill: rows
-                    .positions
-                    .iter()
-                    .map(|position| *position as usize + 1)
-                    .sum(),
-                decoding: 0,
-            },
+            attended: attended_keys(rows),
             longest,
             backward_tiles: [
                 (keys, backward_tiles[0].len()),

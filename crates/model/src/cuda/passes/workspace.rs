@@ -244,6 +244,11 @@ fn append_page_tables(spans: &[Span<'_>], table: usize, inputs: &mut Vec<i32>) {
     }
 }
 
+/// Collects `words`, and fills them up to `len` with `padding`.
+fn padded_words(words: impl Iterator<Item = i32>, len: usize, padding: i32) -> Vec<i32> {
+    words.chain(std::iter::repeat(padding)).take(len).collect()
+}
+
 /// The size of the struct `SequenceRows` in `recurrent.cuh`, in 32-bit words.
 const SEQUENCE_WORDS: usize = 8;
 
@@ -317,10 +322,8 @@ impl Workspace {
             start
         };
         let tile_count = tiles.len() / 2;
-        let mut ids: Vec<i32> = tokens.iter().map(|token| *token as i32).collect();
-        ids.resize(rows, -1);
-        let mut which: Vec<i32> = wanted.iter().map(|row| *row as i32).collect();
-        which.resize(count, 0);
+        let ids = padded_words(tokens.iter().map(|token| *token as i32), rows, -1);
+        let which = padded_words(wanted.iter().map(|row| *row as i32), count, 0);
         let at = self.addresses(model, rows, count, decoding * splits, lora_cols)?;
         let sampling_params = token_sampling::words(pass_rows, count, at.logits, config.vocab_size);
         // Sampling parameters contain 64-bit addresses and must be 8-byte aligned, so an even
