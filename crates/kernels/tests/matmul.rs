@@ -184,13 +184,14 @@ fn a_row_alone_has_the_bits_it_has_in_any_batch() {
 
 #[test]
 fn matmuls_in_one_loop_give_the_bits_of_separate_ones_with_any_number_of_threads() {
-    const COLUMNS: [usize; 3] = [200, 16, 70];
+    const COLUMNS: [usize; 3] = [700, 16, 70];
     let threads_before = thread_pool::max_threads();
     for format in FORMATS {
         if !levels_of(format).any(|level| level == simd_level()) {
             continue;
         }
-        for (m, k) in [(1, 600), (13, 2100), (42, 577), (205, 64)] {
+        // With few threads, tasks join columns in the last shape, whose x is larger than a cache block.
+        for (m, k) in [(1, 600), (13, 2100), (42, 577), (205, 64), (89, 1130)] {
             let x = values(m * k, 3);
             let x = MatmulInput::F32(&x);
             // A matrix of another kind needs its own conversion of x.

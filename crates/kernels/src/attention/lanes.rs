@@ -556,6 +556,29 @@ mod x86 {
             };
             Self(f(self.0, 0), f(self.1, 8))
         }
+        #[inline(always)]
+        unsafe fn transpose(rows: &[*const f32; LANES], to: *mut f32) {
+            // Each round transposes four columns of eight rows. A register holds those of rows j and j + 4.
+            for (first_row, rows) in (0..).step_by(8).zip(rows.as_chunks::<8>().0) {
+                for column in (0..LANES).step_by(4) {
+                    unsafe {
+                        let mut r = [_mm256_setzero_ps(); 4];
+                        for j in 0..4 {
+                            r[j] = _mm256_loadu2_m128(rows[j + 4].add(column), rows[j].add(column));
+                        }
+                        let a = _mm256_unpacklo_ps(r[0], r[1]);
+                        let b = _mm256_unpackhi_ps(r[0], r[1]);
+                        let c = _mm256_unpacklo_ps(r[2], r[3]);
+                        let d = _mm256_unpackhi_ps(r[2], r[3]);
+                        let to = to.add(LANES * column + first_row);
+                        _mm256_storeu_ps(to, _mm256_shuffle_ps::<0x44>(a, c));
+                        _mm256_storeu_ps(to.add(LANES), _mm256_shuffle_ps::<0xee>(a, c));
+                        _mm256_storeu_ps(to.add(2 * LANES), _mm256_shuffle_ps::<0x44>(b, d));
+                        _mm256_storeu_ps(to.add(3 * LANES), _mm256_shuffle_ps::<0xee>(b, d));
+                    }
+                }
+            }
+        }
     }
 }
 

@@ -14,13 +14,12 @@ use super::{
     tile::Kind,
 };
 use crate::{
-    attention::lanes::Lanes,
+    attention::lanes::{Lanes, dispatch_simd},
     bf16::round,
     blocks::{BLOCK, Blocks},
-    dispatch,
     math::LANES,
     memory::{ZeroBytes, resize_buffer},
-    thread_pool,
+    simd_level, thread_pool,
 };
 
 /// One cache line of a packed matrix.
@@ -107,8 +106,6 @@ enum Source<'a> {
     Direct(&'a [f32]),
     /// A row-major `[columns, inner]` matrix.
     Transposed(&'a [f32]),
-    /// An already packed matrix of `columns` rows and `inner` columns.
-    Packed(&'a FrozenMatrix),
 }
 
 impl FrozenMatrix {
@@ -117,16 +114,14 @@ impl FrozenMatrix {
     /// the format, with ties to even.
     pub fn transposed(w: &[f32], columns: usize, inner: usize, format: WeightFormat) -> Self {
         assert_eq!(w.len(), columns * inner, "the matrix has the wrong length");
-        let source = Source::Transposed(w);
-        Self::pack(source, inner, columns, format.into(), Vec::new())
+        Self::pack(Source::Transposed(w), inner, columns, format.into())
     }
 
     /// Packs a row-major `[inner, columns]` matrix. The matmul then computes `x · w`, which is the
     /// gradient of a linear layer's input. Weights are rounded as in [`FrozenMatrix::transposed`].
     pub fn direct(w: &[f32], inner: usize, columns: usize, format: WeightFormat) -> Self {
         assert_eq!(w.len(), columns * inner, "the matrix has the wrong length");
-        let source = Source::Direct(w);
-        Self::pack(source, inner, columns, format.into(), Vec::new())
+        Self::pack(Source::Direct(w), inner, columns, format.into())
     }
 
     /// Packs the transpose of a quantized `[columns, inner]` matrix. The matmul then computes `x ·
@@ -146,10 +141,19 @@ impl FrozenMatrix {
     /// In f32 and bf16 the result is bit-identical to packing the original weights. Quantized
     /// weights are requantized, because the blocks then run along the other dimension.
     pub fn transpose<'a>(&self, room: &'a mut Option<Self>) -> &'a Self {
-        let lines = room.take().map(|before| before.lines).unwrap_or_default();
+        let mut lines = room.take().map(|before| before.lines).unwrap_or_default();
         let (inner, columns, kind) = (self.columns, self.inner, self.transposed_kind());
-        let source = Source::Packed(self);
-        room.insert(Self::pack(source, inner, columns, kind, lines))
+        resize_buffer(&mut lines, lines_of(kind, inner, columns));
+        let task_lines = TRANSPOSED_PANELS * kind.lines(inner);
+        thread_pool::for_each_chunk(&mut lines, task_lines, |task, lines| {
+            transpose_panels(simd_level(), self, task * TRANSPOSED_PANELS, lines);
+        });
+        room.insert(Self {
+            kind,
+            inner,
+            columns,
+            lines,
+        })
     }
 
     fn transposed_kind(&self) -> Kind {
@@ -159,16 +163,11 @@ impl FrozenMatrix {
         }
     }
 
-    fn pack(
-        source: Source<'_>,
-        inner: usize,
-        columns: usize,
-        kind: Kind,
-        mut lines: Vec<Line>,
-    ) -> Self {
+    fn pack(source: Source<'_>, inner: usize, columns: usize, kind: Kind) -> Self {
+        let mut lines = Vec::new();
         resize_buffer(&mut lines, lines_of(kind, inner, columns));
         thread_pool::for_each_chunk(&mut lines, kind.lines(inner), |panel, lines| {
-            pack_panel(source, inner, columns, kind, panel, lines);
+            pack_panel(simd_level(), source, inner, columns, kind, panel, lines);
         });
         Self {
             kind,
@@ -292,7 +291,7 @@ pub(super) fn widen_pair(pair: u32) -> [f32; 2] {
 
 /// Packs 32 rows of a panel, or as many as `lines` has room for.
 #[inline(always)]
-fn write(kind: Kind, tile: &Tile, lines: &mut [Line]) {
+fn write<V: Lanes>(kind: Kind, tile: &Tile, lines: &mut [Line]) {
     match kind {
         Kind::F32 => {
             for (line, row) in lines.iter_mut().zip(tile) {
@@ -306,12 +305,12 @@ fn write(kind: Kind, tile: &Tile, lines: &mut [Line]) {
                 }
             }
         }
-        Kind::Blocks(Width::Byte) => quantised::round_block_to_bytes(tile, lines),
-        Kind::Blocks(_) => quantised::round_block(tile, lines),
+        Kind::Blocks(Width::Byte) => quantised::round_block_to_bytes::<V>(tile, lines),
+        Kind::Blocks(_) => quantised::round_block::<V>(tile, lines),
     }
 }
 
-dispatch!(
+dispatch_simd!(
     fn pack_panel(
         source: Source<'_>,
         inner: usize,
@@ -319,47 +318,86 @@ dispatch!(
         kind: Kind,
         panel: usize,
         lines: &mut [Line],
-    ) {
-        let columns_here = panel * LANES..columns.min((panel + 1) * LANES);
-        for (block, lines) in lines.chunks_mut(kind.lines(BLOCK)).enumerate() {
-            let mut tile = [[0f32; LANES]; BLOCK];
-            let ks = block * BLOCK..inner.min((block + 1) * BLOCK);
-            match source {
-                Source::Direct(w) => {
-                    for (row, k) in tile.iter_mut().zip(ks) {
-                        let w = &w[k * columns..][columns_here.clone()];
-                        // A copy of constant length is one instruction instead of a call.
-                        match w.first_chunk() {
-                            Some(whole) => *row = *whole,
-                            None => row[..w.len()].copy_from_slice(w),
-                        }
-                    }
-                }
-                Source::Transposed(w) => {
-                    for (lane, column) in columns_here.clone().enumerate() {
-                        for (row, w) in tile.iter_mut().zip(&w[column * inner..][ks.clone()]) {
-                            row[lane] = *w;
-                        }
-                    }
-                }
-                Source::Packed(other) => {
-                    // The matrix `other` is being transposed, so its columns run along K here. Each
-                    // of its 16-column panels fills half of the 32-row tile.
-                    for (half, rows) in tile.as_chunks_mut::<LANES>().0.iter_mut().enumerate() {
-                        let mut read = [[0f32; LANES]; LANES];
-                        other.read(2 * block + half, panel, &mut read);
-                        for (k, row) in rows.iter_mut().enumerate() {
-                            for (weight, read) in row.iter_mut().zip(&read) {
-                                *weight = read[k];
-                            }
-                        }
+    ) = pack_panel_body
+);
+
+#[inline(always)]
+fn pack_panel_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
+    source: Source<'_>,
+    inner: usize,
+    columns: usize,
+    kind: Kind,
+    panel: usize,
+    lines: &mut [Line],
+) {
+    let columns_here = panel * LANES..columns.min((panel + 1) * LANES);
+    for (block, lines) in lines.chunks_mut(kind.lines(BLOCK)).enumerate() {
+        let mut tile = [[0f32; LANES]; BLOCK];
+        let ks = block * BLOCK..inner.min((block + 1) * BLOCK);
+        match source {
+            Source::Direct(w) => {
+                for (row, k) in tile.iter_mut().zip(ks) {
+                    let w = &w[k * columns..][columns_here.clone()];
+                    // A copy of constant length is one instruction instead of a call.
+                    match w.first_chunk() {
+                        Some(whole) => *row = *whole,
+                        None => row[..w.len()].copy_from_slice(w),
                     }
                 }
             }
-            write(kind, &tile, lines);
+            Source::Transposed(w) => {
+                for (lane, column) in columns_here.clone().enumerate() {
+                    for (row, w) in tile.iter_mut().zip(&w[column * inner..][ks.clone()]) {
+                        row[lane] = *w;
+                    }
+                }
+            }
+        }
+        write::<V>(kind, &tile, lines);
+    }
+}
+
+/// A task transposes this many panels together, because their weights are adjacent in the source.
+const TRANSPOSED_PANELS: usize = 4;
+
+dispatch_simd!(
+    /// Writes up to [`TRANSPOSED_PANELS`] panels of the transpose of `source` to `lines`.
+    fn transpose_panels(source: &FrozenMatrix, first_panel: usize, lines: &mut [Line]) = transpose_panels_body
+);
+
+#[inline(always)]
+fn transpose_panels_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
+    source: &FrozenMatrix,
+    first_panel: usize,
+    lines: &mut [Line],
+) {
+    let kind = source.transposed_kind();
+    let (panel_lines, block_lines) = (kind.lines(source.columns), kind.lines(BLOCK));
+    let first_line = source.kind.lines(first_panel * LANES);
+    for block in 0..source.columns.div_ceil(BLOCK) {
+        // The source's panels are too far apart for the hardware's prefetcher.
+        for next in [2 * block + 2, 2 * block + 3] {
+            let next = source.panel(next).iter().skip(first_line);
+            for line in next.take(source.kind.lines(TRANSPOSED_PANELS * LANES)) {
+                V::prefetch(line.floats().as_ptr());
+            }
+        }
+
+        for (panel, lines) in (first_panel..).zip(lines.chunks_mut(panel_lines)) {
+            // The source's columns run along K here, so each of its panels fills half of the tile.
+            let mut tile = [[0f32; LANES]; BLOCK];
+            for (half, rows) in tile.as_chunks_mut::<LANES>().0.iter_mut().enumerate() {
+                let mut read = [[0f32; LANES]; LANES];
+                source.read(2 * block + half, panel, &mut read);
+                let read = std::array::from_fn(|row| read[row].as_ptr());
+                // SAFETY: both half tiles have 16 rows of 16 floats.
+                unsafe { V::transpose(&read, rows.as_flattened_mut().as_mut_ptr()) };
+            }
+            let end = panel_lines.min((block + 1) * block_lines);
+            write::<V>(kind, &tile, &mut lines[block * block_lines..end]);
         }
     }
-);
+}
 
 /// A matrix in f32, such as a factor of LoRA.
 #[derive(Debug)]

@@ -19,6 +19,7 @@ use super::{
     packed::{HalfTile, Line, Tile},
 };
 use crate::{
+    attention::lanes::Lanes,
     blocks::{BLOCK, Bits, Blocks},
     math::LANES,
     memory::zeros,
@@ -141,21 +142,27 @@ fn read_half_of(bits: Width, block: &[Line], half: usize, out: &mut HalfTile) {
 
 /// Returns the largest magnitude in each column of a tile.
 #[inline(always)]
-fn magnitudes(tile: &Tile) -> [f32; LANES] {
-    let mut most = [0f32; LANES];
+fn magnitudes<V: Lanes>(tile: &Tile) -> [f32; LANES] {
+    let mut most = V::splat(0.0);
     for row in tile {
-        for (most, weight) in most.iter_mut().zip(row) {
-            *most = most.max(weight.abs());
-        }
+        most = vector::<V>(&row.map(f32::abs)).max(most);
     }
-    most
+    most.array()
+}
+
+/// Without explicit vectors, the compiler vectorizes the loops over a tile along its columns, which is
+/// several times slower.
+#[inline(always)]
+fn vector<V: Lanes>(row: &[f32; LANES]) -> V {
+    // SAFETY: the array has sixteen floats.
+    unsafe { V::load(row.as_ptr()) }
 }
 
 /// Quantizes a tile of float weights to [`Width::Byte`], and writes it as a packed block.
 #[inline(always)]
-pub(super) fn round_block_to_bytes(tile: &Tile, block: &mut [Line]) {
+pub(super) fn round_block_to_bytes<V: Lanes>(tile: &Tile, block: &mut [Line]) {
     // The lower limit keeps the inverse finite for a column of zeros.
-    let steps = magnitudes(tile).map(|most| most.max(1e-30) / LARGEST_BYTE);
+    let steps = magnitudes::<V>(tile).map(|most| most.max(1e-30) / LARGEST_BYTE);
     let inverse = steps.map(|step| 1.0 / step);
     block[0].0 = steps.map(f32::to_bits);
     for (i, line) in block[1..].iter_mut().enumerate() {
@@ -169,15 +176,16 @@ pub(super) fn round_block_to_bytes(tile: &Tile, block: &mut [Line]) {
 
 /// Quantizes a tile of float weights to 16-bit integers, and writes it as a packed block.
 #[inline(always)]
-pub(super) fn round_block(tile: &Tile, block: &mut [Line]) {
-    let steps = magnitudes(tile).map(step);
-    let inverse = steps.map(|step| 1.0 / step);
+pub(super) fn round_block<V: Lanes>(tile: &Tile, block: &mut [Line]) {
+    let steps = magnitudes::<V>(tile).map(step);
+    let inverse = vector::<V>(&steps.map(|step| 1.0 / step));
     block[0].0 = steps.map(f32::to_bits);
     let (low, high) = tile.split_at(PAIRS);
     for ((line, low), high) in block[1..].iter_mut().zip(low).zip(high) {
+        let low = vector::<V>(low).mul(inverse).array();
+        let high = vector::<V>(high).mul(inverse).array();
         for (lane, pair) in line.0.iter_mut().enumerate() {
-            let level = |row: &[f32; LANES]| whole(row[lane] * inverse[lane]);
-            *pair = level(low) & 0xffff | level(high) << 16;
+            *pair = whole(low[lane]) & 0xffff | whole(high[lane]) << 16;
         }
     }
 }

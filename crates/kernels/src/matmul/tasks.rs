@@ -1,12 +1,12 @@
 //! Divides the register tiles of one or more matmuls with the same x among the threads.
 //!
-//! A column is a few panels of one matrix, as wide as a tile. A cell is a block of rows by one column.
+//! A column is a few panels of one matrix, as wide as one or more tiles. A cell is a block of rows by one column.
 //! Tiles are numbered by block, then by column, and then by row, and a task takes consecutive
 //! numbers. Tasks are therefore equal, and few threads read the same weights.
 
 use std::ops::Range;
 
-use super::tile::{self, BLOCK_ROWS, Job, Rectangle};
+use super::tile::{self, BLOCK_ROWS, Job, MAX_PANELS, Rectangle};
 use crate::{loop_trace, math::LANES, thread_pool};
 
 /// A few microseconds of work, in multiplications. Fewer than eight rows count as eight, because
@@ -139,6 +139,19 @@ fn column_width(jobs: &[Job<'_>], tile_rows: usize, threads: usize) -> usize {
     widths.into_iter().min_by_key(time).unwrap_or(1)
 }
 
+/// Returns how many columns of `width` panels to join. If a block of x is too large for the L2 cache, each
+/// column reads it from memory again, so fewer columns save time as long as all threads have enough cells.
+fn columns_to_join(jobs: &[Job<'_>], width: usize, block_rows: usize, threads: usize) -> usize {
+    let Job {
+        kind, rows, inner, ..
+    } = jobs[0];
+    if block_rows * inner <= BLOCK_ROWS * kind.slice() {
+        return 1;
+    }
+    let cells = rows.div_ceil(block_rows) * count_columns(jobs, width);
+    (cells / (CELLS_PER_THREAD * threads)).clamp(1, MAX_PANELS / width)
+}
+
 /// Returns the job that has this column, and the column's panels in it.
 fn find_column<'a, 'b>(
     jobs: &'a [Job<'b>],
@@ -172,8 +185,9 @@ pub(super) unsafe fn run(jobs: &[Job<'_>]) {
     };
     let threads = thread_pool::threads();
     let tile_rows = rows.div_ceil(height);
-    let width = column_width(jobs, tile_rows, threads);
     let block_rows = rows.div_ceil(rows.div_ceil(BLOCK_ROWS));
+    let tile_width = column_width(jobs, tile_rows, threads);
+    let width = tile_width * columns_to_join(jobs, tile_width, block_rows, threads);
     let grid = Grid {
         tile_rows,
         block_height: block_rows.div_ceil(height),

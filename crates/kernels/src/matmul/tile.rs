@@ -17,17 +17,17 @@ use crate::{SimdLevel, blocks::BLOCK, math::LANES};
 /// The maximum number of rows of x in a block, chosen so that they fit into the L2 cache.
 pub(super) const BLOCK_ROWS: usize = 96;
 /// The K dimension is processed in slices, and each slice covers `BLOCK_BYTES` bytes of a row of x.
-/// Partial sums are stored between slices. The weights of one slice then stay in the L2 cache while
-/// all of a task's rows are multiplied by them.
-const BLOCK_BYTES: usize = 4096;
-/// The maximum width, in panels of 16 columns, of a register tile that has more than four rows.
-const TILE_PANELS: usize = 3;
+/// Partial sums are stored between slices. A block's slice of x then stays in the L2 cache while it is
+/// multiplied by all panels of a [`Rectangle`].
+const BLOCK_BYTES: usize = 2048;
+/// The maximum width of a [`Rectangle`], in panels of 16 columns.
+pub(super) const MAX_PANELS: usize = 12;
 /// The maximum number of cache lines that a tile prefetches for each step along K.
 pub(super) const MAX_LINES: usize = 3;
 /// A distance of one page, at whose end the hardware's prefetcher would stop.
 const OWN_LINES_AHEAD: usize = 64;
 /// The widths of register tiles, in panels and in descending order.
-pub(super) const WIDTHS: [usize; 4] = [6, TILE_PANELS, 2, 1];
+pub(super) const WIDTHS: [usize; 4] = [6, 3, 2, 1];
 
 /// The arithmetic that a matmul uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Kind {
     }
 
     /// The length of a slice of K.
-    fn slice(self) -> usize {
+    pub(super) fn slice(self) -> usize {
         BLOCK_BYTES / self.size()
     }
 
@@ -191,7 +191,7 @@ pub(super) fn width(job: &Job<'_>, left: usize) -> usize {
 
 /// The buffer for a task's partial sums between slices of K.
 #[repr(C, align(64))]
-struct PartialSums([f32; BLOCK_ROWS * TILE_PANELS * LANES]);
+struct PartialSums([f32; BLOCK_ROWS * MAX_PANELS * LANES]);
 
 /// A part of the output that one task computes.
 pub(super) struct Rectangle {
@@ -206,42 +206,39 @@ impl Rectangle {
     ///
     /// # Safety
     /// The rectangle lies inside the job, whose pointers are valid, and no other thread uses these
-    /// outputs. It has at most [`BLOCK_ROWS`] rows, and starts at the first row of a tile.
+    /// outputs. It has at most [`BLOCK_ROWS`] rows and [`MAX_PANELS`] panels, and starts at the first row
+    /// of a tile.
     pub(super) unsafe fn compute(&self, job: &Job<'_>) {
         let mut room = MaybeUninit::<PartialSums>::uninit();
-        let room = room.as_mut_ptr();
-        let mut panel = self.panels.start;
-        while panel < self.panels.end {
-            let width = width(job, self.panels.end - panel);
-            let block_k = job.kind.slice();
-            for k0 in (0..job.inner).step_by(block_k) {
-                let run = KSlice {
-                    block: self.block.clone(),
-                    rows: self.rows.clone(),
+        let room = room.as_mut_ptr().cast::<f32>();
+        for start in (0..job.inner).step_by(job.kind.slice()) {
+            let mut panel = self.panels.start;
+            while panel < self.panels.end {
+                let slice = KSlice {
+                    rectangle: self,
                     panel,
-                    width,
-                    k: k0..job.inner.min(k0 + block_k),
+                    width: width(job, self.panels.end - panel),
+                    k: start..job.inner.min(start + job.kind.slice()),
                 };
-                // SAFETY: the slice lies inside the job. The buffer fits a block of rows by
-                // `TILE_PANELS`, and wider tiles have at most four rows.
-                unsafe { run.compute(job, room) };
+                let before = (panel - self.panels.start) * LANES * self.rows.len();
+                // SAFETY: the slice lies inside the job, and the buffer fits the whole rectangle.
+                unsafe { slice.compute(job, room.add(before)) };
+                panel += slice.width;
             }
-            panel += width;
         }
     }
 }
 
 /// A range of the K dimension in a few weight panels (16 columns each), and the input rows that are
 /// multiplied by those weights.
-struct KSlice {
-    block: Range<usize>,
-    rows: Range<usize>,
+struct KSlice<'a> {
+    rectangle: &'a Rectangle,
     panel: usize,
     width: usize,
     k: Range<usize>,
 }
 
-impl KSlice {
+impl KSlice<'_> {
     /// Returns what a tile prefetches: an offset in w, and the number of cache lines for each step
     /// along K. The tiles share the weights that are multiplied next, so that the first tile to use
     /// them doesn't stall.
@@ -260,7 +257,7 @@ impl KSlice {
             // With a single tile, an integer kernel of one panel prefetches on its own.
             Kind::Blocks(_) if width == 1 && tiles == 1 => 0,
             Kind::Blocks(_) => share.div_ceil(job.inner.div_ceil(BLOCK)),
-            _ if self.block.len() >= 4 => width.div_ceil(tiles).min(MAX_LINES),
+            _ if self.rectangle.block.len() >= 4 => width.div_ceil(tiles).min(MAX_LINES),
             // With few rows, relying on the hardware prefetcher is faster.
             _ => 0,
         };
@@ -275,10 +272,13 @@ impl KSlice {
             return (0, 0);
         }
 
-        let (first_panel, k) = if self.k.end < job.inner {
-            (self.panel, self.k.end)
+        let panels = &self.rectangle.panels;
+        let (first_panel, k) = if self.panel + self.width < panels.end {
+            (self.panel + self.width, self.k.start)
+        } else if self.k.end < job.inner {
+            (panels.start, self.k.end)
         } else {
-            (self.panel + self.width, 0)
+            (panels.end, 0)
         };
         let share = job
             .kind
@@ -291,18 +291,17 @@ impl KSlice {
 
     /// # Safety
     /// The slice must lie inside the job, whose pointers must be valid. No other thread may use
-    /// these outputs, and `room` must fit the partial sums.
-    unsafe fn compute(&self, job: &Job<'_>, room: *mut PartialSums) {
-        let width = self.width;
-        let tiles = self.block.len().div_ceil(job.height);
-        let first_tile = (self.rows.start - self.block.start) / job.height;
+    /// these outputs, and `partial` must fit their partial sums.
+    unsafe fn compute(&self, job: &Job<'_>, partial: *mut f32) {
+        let (width, Rectangle { block, rows, .. }) = (self.width, self.rectangle);
+        let tiles = block.len().div_ceil(job.height);
+        let first_tile = (rows.start - block.start) / job.height;
         let panel = job.kind.panel(job.inner);
         // SAFETY: the panels and this slice of K lie inside w.
         let w = unsafe { job.w.add(self.panel * panel + job.kind.panel(self.k.start)) };
-        let partial = room.cast::<f32>();
         let full_kernel = kernel::select(job.level, job.kind, job.height, width);
-        for (tile, row) in (first_tile..).zip(self.rows.clone().step_by(job.height)) {
-            let height = job.height.min(self.rows.end - row);
+        for (tile, row) in (first_tile..).zip(rows.clone().step_by(job.height)) {
+            let height = job.height.min(rows.end - row);
             let (x, x_stride) = match job.kind {
                 Kind::Blocks(_) => {
                     let block = size_of::<RowBlock>();
@@ -316,7 +315,7 @@ impl KSlice {
             };
             let column = self.panel * LANES;
             let (fetch, fetch_lines) = self.prefetch(job, tile, tiles);
-            // SAFETY: the rows, the panels and this slice of K lie inside x, w and out, `room` fits
+            // SAFETY: the rows, the panels and this slice of K lie inside x, w and out, `partial` fits
             // the partial sums, and the processor supports `job.level`.
             unsafe {
                 let tile = Tile {
@@ -329,7 +328,7 @@ impl KSlice {
                     k: self.k.len(),
                     out: job.out.add(row * job.columns + column),
                     out_stride: job.columns,
-                    partial: partial.add((row - self.rows.start) * width * LANES),
+                    partial: partial.add((row - rows.start) * width * LANES),
                     partial_stride: width * LANES,
                     first: self.k.start == 0,
                     last: self.k.end == job.inner,
