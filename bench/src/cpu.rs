@@ -11,9 +11,14 @@ use std::{
 };
 
 use serde_json::Value;
-use tina_model::kernels::{self, matmul::WeightFormat};
+use tina_model::kernels;
 
-use crate::{Result, peak, peak_mib, side::ModelArgs};
+use crate::{
+    Result,
+    peak::{self, Peaks},
+    peak_mib,
+    side::ModelArgs,
+};
 
 /// The length of a completion in the paper.
 const PAPER_TOKENS: usize = 3584;
@@ -91,22 +96,11 @@ impl Lengths {
 
 type Contender = (String, Command);
 
-/// The processor's multiply-adds per second, by the name of the arithmetic.
-type Peaks = Vec<(&'static str, f64)>;
-
-/// Measures and prints the peak of each arithmetic that the processor has.
-fn measure_peaks() -> Peaks {
-    use WeightFormat::{Amx, Bf16, Blocks, F32, Int8};
+fn print_peaks(peaks: &Peaks) {
     println!("the processor's peak, billion multiply-adds per second");
-    let mut peaks = Peaks::new();
-    for format in [F32, Bf16, Blocks, Int8, Amx] {
-        if let Some(rate) = peak::multiply_adds_per_second(format) {
-            let name = kernels::numerics(format);
-            println!("  {name:<32} {:>8.0}", rate / 1e9);
-            peaks.push((name, rate));
-        }
+    for (name, rate) in peaks {
+        println!("  {name:<32} {:>8.0}", rate / 1e9);
     }
-    peaks
 }
 
 /// Returns the share of the peak that Tina reached for a figure, if the peak is known.
@@ -118,7 +112,8 @@ fn share_of_peak(peaks: &Peaks, measurements: &[Value], figure: &str) -> Option<
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     kernels::check_simd_level()?;
-    let peaks = measure_peaks();
+    let peaks = peak::measure();
+    print_peaks(&peaks);
     if args.only != Some(Workload::Train) {
         for &[sequences, prompt, new] in args.lengths.sampling() {
             let shape = [("sequences", sequences), ("prompt", prompt), ("new", new)];

@@ -2,7 +2,10 @@
 
 use std::{thread, time::Instant};
 
-use tina_model::{Decoder, LoraConfig, kernels::matmul::WeightFormat};
+use tina_model::{
+    Decoder, LoraConfig,
+    kernels::{self, matmul::WeightFormat},
+};
 
 /// The number of independent sums in a loop, which is enough to hide an instruction's latency.
 const SUMS: u64 = 12;
@@ -13,9 +16,24 @@ const ROUNDS: usize = 5;
 /// A loop of independent instructions, and the multiply-adds that each of them performs.
 type Loop = (fn(u64), u64);
 
+/// The processor's multiply-adds per second, by the name of the arithmetic.
+pub(crate) type Peaks = Vec<(&'static str, f64)>;
+
+/// Measures the peak of each arithmetic that the processor has.
+pub(crate) fn measure() -> Peaks {
+    use WeightFormat::{Amx, Bf16, Blocks, F32, Int8};
+    let mut peaks = Peaks::new();
+    for format in [F32, Bf16, Blocks, Int8, Amx] {
+        if let Some(rate) = multiply_adds_per_second(format) {
+            peaks.push((kernels::numerics(format), rate));
+        }
+    }
+    peaks
+}
+
 /// Returns the multiply-adds per second of all cores in the arithmetic of `format`, or `None` if
 /// this processor has no such instructions that can be measured.
-pub(crate) fn multiply_adds_per_second(format: WeightFormat) -> Option<f64> {
+fn multiply_adds_per_second(format: WeightFormat) -> Option<f64> {
     let (run, multiply_adds) = instructions(format)?;
     let cores = thread::available_parallelism().ok()?.get();
     let mut seconds = f64::INFINITY;

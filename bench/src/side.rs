@@ -17,7 +17,7 @@ use tina_sampler::Request;
 use crate::{
     Result, attention,
     decode::{self, Sampling},
-    peak::TokenWork,
+    peak::{self, TokenWork},
     text::{self, Prompts},
     train::{self, Training},
     turns::{self, Conversations},
@@ -44,6 +44,8 @@ pub(crate) enum Side {
         #[command(flatten)]
         model: ModelArgs,
     },
+    /// Measure the processor's peak multiply-adds per second in each arithmetic
+    Peak,
     /// Measure decoding of real prompts, with and without speculative decoding
     Text {
         #[command(flatten)]
@@ -103,6 +105,7 @@ pub(crate) fn run(side: &Side) -> Result<()> {
             let options = LoadOptions::for_sampling(Device::open(*device)?);
             decode::measure(&BenchModel::load(model, options)?, sampling)
         }
+        Side::Peak => Ok(peak::measure().into_iter().collect()),
         Side::Text { prompts, model } => text::measure(&BenchModel::load(model, on_cpu)?, prompts),
         Side::Turns {
             conversations,
