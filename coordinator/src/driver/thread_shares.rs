@@ -2,6 +2,7 @@
 //!
 //! The shares follow the scheduler, so one rule covers synchronous and pipelined training, SFT,
 //! evaluations and scaling. The supervisor writes each new share to the process's standard input.
+//! A share can change between any two parallel loops, so no result of Tina's kernels may depend on it.
 
 use tina_base::device::DeviceName;
 use tina_model::kernels::thread_pool::{ThreadCount, ThreadSource};

@@ -3,6 +3,7 @@
 //! The learner sends each result twice: as soon as it has the adapter's digest, and after the upload.
 //! If nothing that comes next needs the upload, and the run doesn't keep that adapter, the early result closes
 //! the step, and the second one only marks the policy as published. Otherwise the early one is ignored.
+//! Downloading the weights from a GPU and hashing them can't overlap, because the digest seeds the next completions.
 //!
 //! Until the policy is published, only a worker that shares the learner's memory loads it, it isn't
 //! evaluated, and the run doesn't finish. If the learner dies before, its successor rebuilds the adapter

@@ -1,6 +1,9 @@
 //! Tracks the policy version that workers sample with, and verifies weight sync. The learner and
 //! every worker compute the log-probs of one fixed token sequence, called the probe, and the
 //! results must agree.
+//!
+//! Rounding can hide a wrong adapter, so a worker whose probe never changes is refused too. A worker in
+//! the learner's process shares its adapter, and computes the probe only now and then, to time it.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Changes a run's workers on an operator's request, and reports how that goes.
+//! Changes a run's workers on an operator's request, and reports how that goes. No worker is taken away
+//! before its replacement can sample.
 //!
 //! - `scale` makes the local workers those of a list of devices, and `drain` retires one worker.
 //! - `local` tracks the workers whose processes the coordinator supervises.

@@ -1,4 +1,5 @@
 //! Reads all rows of a source for what its first ones don't show: rare fields, and the types of columns.
+//! It keeps one row of each shape, so that every field of a row or a message is either used or named as unused.
 
 use std::{
     collections::HashSet,

@@ -1,7 +1,9 @@
 //! Downloads files from the Hugging Face Hub into the standard cache, and uploads files
 //! ([`upload()`]).
 //!
-//! The `hf-hub` crate isn't used, because it can damage the shared cache (docs/architecture.md).
+//! The `hf-hub` crate isn't used, because version 1.0 can damage the shared cache. It saves an error page or a
+//! corrupt download as the file, and moves a revision before its weights are there. It also waits forever for a
+//! silent Hub, gives up after 10 s if another process is downloading the same file, and resumes no download.
 //!
 //! `HF_HOME`, `HF_TOKEN` and the other variables have the same meaning as for Hugging Face's own
 //! tools (`environment`), and both share the cache. A revision is first resolved to its commit, and
