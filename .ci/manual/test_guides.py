@@ -116,12 +116,12 @@ def test_a_page_waits_for_its_port(checkout: Path) -> None:
 
 def test_by_default_all_guides_and_integrations_run(checkout: Path) -> None:
     parts = {"Start": ["a"], "Guides": ["b", "local-cluster"], "Integrations": ["c"], "Reference": ["d"]}
-    summary = ""
+    index = ""
     for part, names in parts.items():
-        summary += f"# {part}\n" + "".join(f"- [Title]({name}.md)\n" for name in names)
+        index += f"## {part}\n" + "".join(f"- [Title]({name}.md)\n" for name in names)
         for name in names:
             (checkout / f"docs/{name}.md").write_text(sh("false"))
-    (checkout / "docs/SUMMARY.md").write_text(summary)
+    (checkout / "docs/README.md").write_text(index)
 
     process = start(checkout)
     assert "These pages failed: b.md, c.md\n" in process.communicate()[0]
