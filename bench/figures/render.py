@@ -42,9 +42,10 @@ def origin_sentence(origins: dict[str, Provenance]) -> str:
     return "The tables come from different builds or machines, so compare figures only within a table."
 
 
-def measured_block(name: str, result: Result, folder: Path) -> str:
+def measured_block(name: str, result: Result, folder: Path, names_origin: bool) -> str:
     """Returns the table with its notes and its caption. `folder` leads from the page to the results."""
-    caption = f"[`{name}`]({(folder / f'{name}.json').as_posix()}): {result.provenance}."
+    link = f"[`{name}`]({(folder / f'{name}.json').as_posix()})"
+    caption = f"{link}: {result.provenance}." if names_origin else f"Data: {link}"
     return "\n\n".join([result.table.markdown(), *map(str, result.table.notes), caption])
 
 
@@ -68,7 +69,8 @@ def outdated_files(root: Path) -> dict[Path, str]:
     blocks = {"generated: origin": origin_sentence(origins)}
     for name, result in results.items():
         folder = Path("..", RESULTS) if name in origins else Path()
-        blocks[f"measured: {name}"] = measured_block(name, result, folder)
+        names_origin = name not in origins or not has_one_origin(origins)
+        blocks[f"measured: {name}"] = measured_block(name, result, folder, names_origin)
     blocks |= {f"generated: {name}": summarize(results).markdown() for name, summarize in SUMMARIES.items()}
     blocks |= gpu_tables.blocks(root)
 
