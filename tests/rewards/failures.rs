@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::fixtures::{Bench, Ended, Up, judge::Judge};
+use crate::fixtures::{Bench, Ended, Up, judge::Judge, tina};
 
 /// A reward that can't score a completion with a `z`. It is down while the file `down` exists, and
 /// creates that file in the call that the file `outage` names.
@@ -297,6 +297,68 @@ fn an_outage_that_spares_some_groups_spends_no_step_also_after_a_resume() {
         up(&bench, per, &keys).finish().summary();
         assert!(bench.final_adapter(per) == bench.final_adapter(&calm));
     }
+}
+
+/// One rule in each signature. It raises on about half of the completions, so on some of every group.
+const RAISES_OFTEN: &str = r#"
+def compute_score(solution_str):
+    if sum(map(ord, solution_str)) % 2:
+        raise ValueError("no such column")
+    return sum(letter in "abcd" for letter in solution_str)
+
+def trl(completions, **kwargs):
+    return [compute_score(text) for text in completions]
+
+def verl_batch(solution_strs):
+    return trl(solution_strs)
+
+def of_pairs(completions, **kwargs):
+    return [first == second for first, second in zip(trl(completions[::2]), trl(completions[1::2]), strict=True) for _ in "ab"]
+"#;
+
+#[test]
+fn a_reward_that_raises_on_some_completions_trains_alike_in_every_signature() {
+    let bench = bench();
+    fs::write(bench.path("service.py"), RAISES_OFTEN).unwrap();
+    for name in ["compute_score", "trl", "verl_batch"] {
+        let function = format!("reward.0.function={name}");
+        let keys = [PYTHON, &function, "run.max_reward_outage_s=5"];
+        up(&bench, name, &keys).finish().summary();
+
+        assert_eq!(unscored(&bench, name), unscored(&bench, "compute_score"));
+        assert!(bench.final_adapter(name) == bench.final_adapter("compute_score"));
+    }
+    assert!(
+        unscored(&bench, "trl")
+            .iter()
+            .all(|count| (1..16).contains(count))
+    );
+}
+
+#[test]
+fn a_reward_that_needs_whole_groups_loses_only_those_that_make_it_raise() {
+    let bench = bench();
+    fs::write(bench.path("service.py"), RAISES_OFTEN).unwrap();
+    let lines = [("1", "b"), ("1", "b"), ("2", "b"), ("2", "a")]
+        .map(|(group, text)| format!("{{\"group\": \"{group}\", \"completion\": \"{text}\"}}\n"));
+    fs::write(bench.path("lines.jsonl"), lines.concat()).unwrap();
+
+    let mut command = tina();
+    command
+        .current_dir(bench.path(""))
+        .args([
+            "reward",
+            "run.toml",
+            "--set=run.name=r",
+            "--set",
+            PYTHON,
+            "--set=reward.0.function=of_pairs",
+        ])
+        .stdin(fs::File::open(bench.path("lines.jsonl")).unwrap());
+    let output = command.output().unwrap();
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let are_scored = Vec::from_iter(stdout.lines().map(|line| line.contains("\"judged\":true")));
+    assert_eq!(are_scored, [true, true, false, false], "{stdout}");
 }
 
 #[test]

@@ -203,7 +203,7 @@ fn only_messages_in_the_column_prompt_make_a_reward_conversational() {
 }
 
 #[test]
-fn a_trl_function_that_raises_on_one_group_scores_the_others_together() {
+fn a_trl_function_that_raises_on_one_completion_scores_the_others_together() {
     let code = r"
 def logged(function):
     return lambda *args, **kwargs: function(*args, **kwargs)
@@ -215,8 +215,8 @@ def compute_score(completions, **kwargs):
     let line = |(group, text)| json!({"group": group, "completion": text});
     let input = [("a", "3"), ("b", "6"), ("b", "six"), ("c", "6"), ("c", "9")].map(line);
     let output = run(&[("r.py", code)], "", &input);
-    assert_eq!(scores(&output), json!([1.0, null, null, 2.0, 3.0]));
-    let reason = lines(&output)[1]["not_judged"]["python"].to_string();
+    assert_eq!(scores(&output), json!([0.75, 1.5, null, 1.5, 2.25]));
+    let reason = lines(&output)[2]["not_judged"]["python"].to_string();
     assert!(reason.contains("ValueError at r.py:7"), "{reason}");
 }
 

@@ -355,7 +355,12 @@ impl EventLoop {
             "for {} s (run.max_reward_outage_s)",
             self.config.run.max_reward_outage_s
         );
-        let fix = "Fix it, or let it return None (null) for what it can't score";
+        let fix = if self.scorer.retry_policies().get(failure.reward) == Some(&RetryPolicy::PerStep)
+        {
+            "It gets whole steps, so one crash or timeout costs all their scores. Fix it, or set its per = \"completion\""
+        } else {
+            "Fix it, or let it return None (null) for what it can't score"
+        };
         let (problem, remedy) = match cause {
             Cause::Down => (format!("has been down {waited}"), "Make it work again"),
             Cause::WholeStep => (format!("has failed on every completion {waited}"), fix),

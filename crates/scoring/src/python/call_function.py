@@ -30,6 +30,7 @@ from reward_source import Source
 
 if TYPE_CHECKING:
     Json = dict[str, Any]
+    FailingBatches = dict[tuple[int, ...], BaseException]
 
 FAILURES = (Exception, SystemExit, asyncio.CancelledError)
 LOOP = asyncio.new_event_loop()
@@ -360,35 +361,54 @@ class RewardFunction:
         return {plural: [response.get(field) for response in responses] for plural, field in fields.items()}
 
     def score_step(self, requests: list[Json]) -> list[Json]:
-        """If the function raises, it is called again without the groups that make it raise.
+        """If the function raises, it is called again without the completions that make it raise.
 
-        Groups stay whole, because the function may compare their completions.
+        A function that compares the completions of a group may need all of them. Then it loses whole groups.
         """
         try:
             return self.score_batch(requests)
         except FAILURES as error:
             first_error = error
 
-        groups: dict[int, list[Json]] = {}
-        for request in requests:
-            groups.setdefault(request["group"], []).append(request)
-        failing = [number for number, group in groups.items() if len(groups) == 1 or self.raises_on(group)]
-        if not failing or len(failing) == len(groups):
-            raise first_error
-        others = iter(self.score_batch([request for request in requests if request["group"] not in failing]))
-        # If a group works now, the cause was an outage, and the coordinator repeats the whole step.
-        if not all(self.raises_on(groups[number]) for number in failing):
-            raise first_error
+        groups: dict[int, list[int]] = {}
+        for at, request in enumerate(requests):
+            groups.setdefault(request["group"], []).append(at)
+        failing_groups = self.find_failing(requests, list(groups.values()))
+        failing_alone = self.find_failing(requests, [[at] for group in failing_groups for at in group])
 
-        failure = {"error": self.explain(first_error)}
-        return [failure if request["group"] in failing else next(others) for request in requests]
+        for failing in (failing_alone, failing_groups):
+            if responses := self.score_without(requests, failing):
+                return responses
+        raise first_error
 
-    def raises_on(self, requests: list[Json]) -> bool:
+    def find_failing(self, requests: list[Json], batches: list[list[int]]) -> FailingBatches:
+        """Calls the function on each batch, which lists positions in `requests`."""
+        failing: FailingBatches = {}
+        for batch in batches:
+            try:
+                self.score_batch([requests[at] for at in batch])
+            except FAILURES as error:
+                failing[tuple(batch)] = error
+        return failing
+
+    def score_without(self, requests: list[Json], failing: FailingBatches) -> list[Json] | None:
+        """Returns None unless the failing batches, and nothing else, make the function raise."""
+        left_out = {at for batch in failing for at in batch}
+        others = [request for at, request in enumerate(requests) if at not in left_out]
+        if not left_out or not others:
+            return None
         try:
-            self.score_batch(requests)
+            responses = iter(self.score_batch(others))
         except FAILURES:
-            return True
-        return False
+            return None
+        # If a batch works now, the cause was an outage, and the coordinator repeats the whole step.
+        if len(self.find_failing(requests, [list(batch) for batch in failing])) < len(failing):
+            return None
+
+        reasons: dict[int, str] = {}
+        for batch, error in failing.items():
+            reasons |= dict.fromkeys(batch, self.explain(error))
+        return [{"error": reasons[at]} if at in reasons else next(responses) for at in range(len(requests))]
 
     def explain(self, error: BaseException) -> str:
         return report(error, self.path) + self.hint(error)
