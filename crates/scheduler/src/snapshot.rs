@@ -63,7 +63,7 @@ impl Scheduler {
         let in_flight: usize = self.rounds.open.values().map(|round| round.in_flight).sum();
         let learner = self.learner.as_ref();
         let (phase_done, phase_total) = match (round, learner) {
-            (Some(round), _) => (round.done as u32, round.total() as u32),
+            (Some(round), _) => (self.finished_samples(round) as u32, round.total() as u32),
             (None, Some(learner)) => (learner.heartbeat.done, learner.heartbeat.total),
             (None, None) => (0, 0),
         };
@@ -104,6 +104,15 @@ impl Scheduler {
                 .to_owned(),
             message: self.message(),
             ..v1::RunStatus::default()
+        }
+    }
+
+    /// If a reward scores whole rounds, no sample is done before the last one has arrived.
+    fn finished_samples(&self, round: &Round) -> usize {
+        if self.plan.scores_whole_rounds {
+            round.done + round.arrived()
+        } else {
+            round.done
         }
     }
 

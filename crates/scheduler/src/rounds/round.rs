@@ -529,6 +529,14 @@ impl Round {
         self.outdated.len() as u32
     }
 
+    /// How many completions wait for their scores, or for the journal.
+    pub(crate) fn arrived(&self) -> usize {
+        let samples = self.samples.iter();
+        samples
+            .filter(|sample| matches!(sample.state, SampleState::Arrived))
+            .count()
+    }
+
     /// How many groups have samples to assign, and how many are complete.
     pub(crate) fn group_counts(&self) -> (u32, u32) {
         let waiting = self.pending.iter().map(|id| id.group.with_call(0));

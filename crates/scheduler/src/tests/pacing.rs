@@ -115,3 +115,15 @@ fn a_whole_step_is_scored_in_order_even_if_a_part_of_it_was_stored() {
     }
     assert_eq!(batches, [in_order]);
 }
+
+#[test]
+fn the_progress_of_a_step_that_is_scored_as_a_whole_counts_its_unscored_completions() {
+    let mut fixture = start(SchedulerFixture::new(SchedulerPlan {
+        scores_whole_rounds: true,
+        ..plan()
+    }));
+    for at in 0..8 {
+        fixture.send(completion_event(0, completion(at / 4, at % 4, version(0))));
+        assert_eq!(fixture.scheduler.snapshot().phase_done, at + 1);
+    }
+}
