@@ -12,7 +12,8 @@ use futures::future::BoxFuture;
 use tina_config::{FrozenPolicy, RunConfig};
 use tina_data::Dataset;
 use tina_prepare::{
-    EarlierStart, Inputs, RunHistory, StartOptions, describe_data, earlier_steps,
+    EarlierStart, Inputs, RunHistory, StartOptions, describe_data, describe_eval_reward,
+    earlier_steps,
     fork::Parent,
     inherited_overlap,
     initial_policy::{InitialAdapter, InitialPolicy, PassRates, are_inherited, are_outdated},
@@ -90,6 +91,7 @@ async fn train(
     let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
     let measured = within_limit(&options.config, started, filtering).await?;
     let inherited = settle_data(&earlier, &mut inputs, note)?;
+    describe_eval_reward(&inputs.config, &options.choices, note);
     let fingerprint = options.fingerprint(&earlier, &inputs.config);
     if measured.replace_earlier {
         journal::switch_dataset(&folder.journal(), &fingerprint, &inputs.data.digest())?;

@@ -143,3 +143,26 @@ fn pass_rates_come_from_the_reward_that_applies_to_each_row() {
             .any(|reward| reward.name == "always" && reward.mean == 1.0)
     );
 }
+
+#[test]
+fn check_asks_for_eval_reward_and_a_run_that_has_it_does_not() {
+    let bench = bench();
+    let rewards = rewards(["tidy", "letter"]);
+    let config = [
+        "run.toml",
+        "--set=run.name=r",
+        &rewards,
+        "--set=run.steps=1",
+    ];
+    let checked = bench.run(&[&["check"], &config[..]].concat());
+    assert!(
+        checked.stderr.contains("set eval.reward to"),
+        "{}",
+        checked.stderr
+    );
+
+    let ended = bench.run(&[&["up"], &config[..], &["--set=eval.reward=letter"]].concat());
+    ended.summary();
+    let printed = ended.stdout + &ended.stderr;
+    assert!(!printed.contains("set eval.reward"), "{printed}");
+}

@@ -278,8 +278,38 @@ fn an_sft_run_adds_evaluations_when_it_is_resumed() {
 
 #[test]
 fn an_sft_run_with_a_derived_reward_gets_more_steps_until_it_has_rl_steps() {
+    check_longer_sft("");
+}
+
+#[test]
+fn an_sft_run_with_a_chosen_reward_gets_more_steps_until_it_has_rl_steps() {
+    check_longer_sft(REGEX);
+}
+
+#[test]
+fn a_fork_lists_a_changed_schedule_only_if_the_user_has_set_it() {
     let bench = Bench::new();
-    write_config(&bench, "");
+    write_config(&bench, REGEX);
+    up(&bench, "run.toml --set run.steps=1").summary();
+    for (more, is_listed) in [("", false), ("--set learner.schedule_steps=9", true)] {
+        let ended = up(
+            &bench,
+            &format!("run.toml --from r@1 --overwrite --set run.steps=2 {more}"),
+        );
+        let printed = ended.stdout + &ended.stderr;
+        assert!(printed.contains("run.steps: was 1, is 2"), "{printed}");
+        assert_eq!(
+            printed.contains("learner.schedule_steps"),
+            is_listed,
+            "{printed}"
+        );
+        assert!(!printed.contains("downloaded"), "{printed}");
+    }
+}
+
+fn check_longer_sft(reward: &str) {
+    let bench = Bench::new();
+    write_config(&bench, reward);
     up(&bench, "run.toml --set run.steps=1 --set sft.steps=1").summary();
     up(
         &bench,

@@ -1,4 +1,7 @@
-//! `tina data`: prints statistics of a config's dataset, and three rendered prompts.
+//! `tina data`: prints statistics of a config's dataset, and three rendered prompts. `references` shows
+//! what the user's rewards make of the dataset's own answers.
+
+mod references;
 
 use std::{fmt, path::PathBuf};
 
@@ -8,11 +11,13 @@ use tina_chat::ReplyCheck;
 use tina_config::{RunConfig, overrides_with_devices};
 use tina_data::{
     DataReport, Dataset, PromptRenderer, ReaderOptions, ReferenceReport, SourceReport,
+    worked_solution,
 };
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_prepare::load_config;
 use tina_reward::calls::display_reference;
 use tina_run::examples;
+use tina_scoring::ReferenceCheck;
 
 use crate::{Failure, cpu_threads};
 
@@ -21,7 +26,8 @@ const SHOWN: usize = 3;
 
 /// Show the size and prompt lengths of a config's dataset, and three prompts as the model sees them
 ///
-/// This loads the model's tokenizer, but not its weights.
+/// This loads the model's tokenizer, but not its weights. Python rewards and reward programs are run on the
+/// dataset's own answers, which they should accept.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Config file of the run
@@ -33,6 +39,9 @@ pub(crate) struct Args {
     /// Sets learner.device and rollout.workers, and for several GPUs learner.ranks
     #[arg(long = "device", value_name = "DEVICE", value_delimiter = ',')]
     devices: Vec<DeviceName>,
+    /// Number of the dataset's answers to score with Python rewards and reward programs. 0 runs none of them
+    #[arg(long, value_name = "N", default_value_t = 200)]
+    references: usize,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -53,6 +62,7 @@ struct DataSummary {
     prompt_tokens: LengthStats,
     /// Counts of the training and held-out examples by the kind of their reference answer.
     answers: ReferenceReport,
+    reference_scores: Option<ReferenceCheck>,
     prompts: Vec<RenderedPrompt>,
     /// What Tina reads of the model's replies, in words.
     replies: String,
@@ -82,6 +92,8 @@ pub(super) struct RenderedPrompt {
     prompt: String,
     tokens: usize,
     reference: String,
+    /// The row's text in `sft.solution_field`.
+    solution: Option<String>,
     /// The length in bytes of the leading lines (such as a tool list) that this prompt has in
     /// common with the first prompt.
     #[serde(skip)]
@@ -107,14 +119,21 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let data = Dataset::read(&config, &renderer, options, &separation, &print_note)?;
     config.settle_steps(data.train_len());
     let derived = tina_prepare::fill_unset(&mut config, &text, &data);
-    let summary = summarize(&config, &data, &text)?;
+    let mut summary = summarize(&config, &data, &text)?;
+    let score = || references::score(&config, &text, &data, args.references);
     if args.json {
+        summary.reference_scores = score();
         println!("{}", serde_json::to_string(&summary)?);
-    } else {
-        print!("{}", words(&summary));
-        if !derived.is_empty() {
-            println!("\nderived from the model: {}", derived.join(", "));
-        }
+        return Ok(());
+    }
+
+    print!("{}", words(&summary));
+    if !derived.is_empty() {
+        println!("\nderived from the model: {}", derived.join(", "));
+    }
+    // A reward may be slow, so this comes last.
+    if let Some(check) = score() {
+        println!("\n{}", references::lines(&check).join("\n"));
     }
     Ok(())
 }
@@ -149,13 +168,15 @@ fn summarize(
         report: data.report().clone(),
         prompt_tokens: LengthStats::from_sorted(&data.report().prompt_tokens),
         answers,
-        prompts: first_prompts(data, &model.tokenizer)?,
+        reference_scores: None,
+        prompts: first_prompts(config, data, &model.tokenizer)?,
         replies: ReplyCheck::new(model)?.describe(model.tokenizer.reply_format()),
     })
 }
 
 /// Returns the first distinct prompts that training will use.
 pub(super) fn first_prompts(
+    config: &RunConfig,
     data: &Dataset,
     tokenizer: &Tokenizer,
 ) -> Result<Vec<RenderedPrompt>, Failure> {
@@ -173,6 +194,11 @@ pub(super) fn first_prompts(
                 prompt: text,
                 tokens: prompt.tokens.len(),
                 reference: prompt.reference.text().to_owned(),
+                solution: config
+                    .sft
+                    .solution_field
+                    .as_ref()
+                    .and_then(|field| worked_solution(&prompt, field)),
             });
         }
     }
@@ -197,6 +223,9 @@ impl fmt::Display for RenderedPrompt {
                 &prompt[self.known..]
             )?,
             _ => write!(f, "{prompt}")?,
+        }
+        if let Some(solution) = &self.solution {
+            write!(f, "\n--- worked answer for SFT: {solution}")?;
         }
         // An environment's task has no reference answer.
         if self.reference.is_empty() {
@@ -288,12 +317,19 @@ fn source_lines(report: &SourceReport, note: &str) -> Vec<String> {
     };
     count(report.rows, "rows");
     count(report.bad, "invalid, skipped");
-    count(report.filtered, "dropped by data.filter");
+    count(
+        report.filtered,
+        &format!("dropped by {}", report.filter_keys()),
+    );
     count(
         report.unfit_answer,
         "dropped for their answer (data.answer)",
     );
     count(report.in_held_out, "dropped: also in data.held_out_source");
+    count(
+        report.in_held_out_group,
+        "dropped: in the group of a held-out example",
+    );
     count(report.in_suites, "dropped: also in eval.suites");
     count(report.repeated, "dropped: duplicate");
     count(report.merged, "merged with a row that has the same input");

@@ -1,7 +1,7 @@
 //! `tina init`: writes a starter config for a dataset, as `tina-detect` drafts it.
 //!
-//! `readings` lets the user decide if the dataset can be read in several ways. `trial` times a few
-//! steps for `--minutes`. `synthetic` first generates the dataset with a larger model, and
+//! `readings` lets the user decide if the dataset can be read in several ways. `trial` fits the
+//! run to `--minutes`. `synthetic` first generates the dataset with a larger model, and
 //! `reward_file` imports the file of `--reward`. `teacher` opens what `--teacher` names.
 
 mod readings;
@@ -19,7 +19,9 @@ use std::{
 
 use tina_config::{Repair, RunConfig};
 use tina_data::{Dataset, PromptRenderer, ReferenceReport, Source, SourceReport};
-use tina_detect::{Destination, Draft, Request, TargetKind, Teacher, locate, run_name};
+use tina_detect::{
+    Destination, Draft, Request, TargetKind, Teacher, TrainingMethod, locate, run_name,
+};
 use tina_model::ModelSource;
 use tina_prepare::fill_unset;
 use tina_reward::task::TaskName;
@@ -41,6 +43,10 @@ pub(crate) struct Args {
     /// Model to train: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file
     #[arg(long, value_name = "SOURCE", default_value = MODEL)]
     model: String,
+    /// How to train: sft, grpo, or sft+grpo for SFT on the rows that have a worked answer, and then GRPO on
+    /// all rows [default: what suits the answers, or grpo with --reward]
+    #[arg(long, value_name = "METHOD", value_parser = method_name, conflicts_with = "teacher")]
+    method: Option<TrainingMethod>,
     /// Distil from this teacher, which needs no reference answers: a model as for --model, a run such as
     /// runs/NAME or runs/NAME@15, or the folder of an adapter. A run also gives its prompt format and reward
     #[arg(long, value_name = "SOURCE")]
@@ -61,13 +67,18 @@ pub(crate) struct Args {
     /// fields of a record or a flag for each label
     #[arg(long, value_name = "FIELD")]
     answer: Option<String>,
+    /// Column with worked answers for SFT, such as queries beside their results, if it isn't detected. Rows
+    /// may lack one. Without --method, this selects sft+grpo
+    #[arg(long, value_name = "FIELD", conflicts_with = "teacher")]
+    solution: Option<String>,
     /// Kind of target: answer, reasoning, label, labels, record, entities, rewrite, text, score or
     /// document [default: derived from the answers]
     #[arg(long, value_name = "TASK", value_parser = task_name)]
     task: Option<TaskName>,
-    /// Python file with the reward for GRPO: compute_score as in verl, or functions as in TRL. It is
-    /// imported with python3. If the file doesn't exist, a placeholder is written
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["task", "tools"])]
+    /// Python file with the reward, which GRPO trains on and which selects the best adapter: compute_score as
+    /// in verl, or functions as in TRL. It is imported with python3. If the file doesn't exist, a placeholder
+    /// is written
+    #[arg(long, value_name = "FILE", conflicts_with = "tools")]
     reward: Option<String>,
     /// Use only the rows that meet this condition, e.g. 'level <= 3'. May be repeated [default: the
     /// training split, if a column names the splits]
@@ -76,6 +87,10 @@ pub(crate) struct Args {
     /// Use the rows of all splits
     #[arg(long, conflicts_with = "filter")]
     all_rows: bool,
+    /// Hold out whole groups of rows with the same value in this column, such as a template [default: the
+    /// dataset's validation split, or else random rows]
+    #[arg(long, value_name = "FIELD")]
+    held_out_by: Option<String>,
     /// Repair for a file that is valid but damaged, as a warning names it, e.g. backslashes. May be repeated
     #[arg(long, value_name = "NAME", value_parser = repair_name)]
     repair: Vec<Repair>,
@@ -102,12 +117,21 @@ pub(super) enum UnknownName {
     Task,
     #[error("the repairs are {}", Repair::ALL.map(Repair::as_str).join(", "))]
     Repair,
+    #[error("the methods are {}", TrainingMethod::ALL.map(TrainingMethod::as_str).join(", "))]
+    Method,
 }
 
 /// Parses the value of `--task`.
 pub(super) fn task_name(text: &str) -> Result<TaskName, UnknownName> {
     let found = TaskName::ALL.into_iter().find(|task| task.as_str() == text);
     found.ok_or(UnknownName::Task)
+}
+
+fn method_name(text: &str) -> Result<TrainingMethod, UnknownName> {
+    let found = TrainingMethod::ALL
+        .into_iter()
+        .find(|method| method.as_str() == text);
+    found.ok_or(UnknownName::Method)
 }
 
 fn repair_name(text: &str) -> Result<Repair, UnknownName> {
@@ -123,7 +147,10 @@ impl Args {
             source: self.problems.clone(),
             question: self.question.clone(),
             answer: self.answer.clone(),
+            solution: self.solution.clone(),
             task: self.task,
+            method: self.method,
+            held_out_by: self.held_out_by.clone(),
             instruction: self.instruction.clone(),
             tools: self.tools.clone(),
             reward: self.reward.clone(),
@@ -199,7 +226,7 @@ fn write_config(args: &Args, teacher: Option<Arc<Teacher>>, out: &Path) -> Resul
     write(out, &text, args.overwrite)?;
     let to_do = write_reward_file(&draft)?.or_else(|| reward_file.to_do());
     match (args.minutes, &to_do) {
-        (Some(minutes), None) => fit_to_minutes(&mut draft, minutes, out, &config)?,
+        (Some(minutes), None) => trial::fit_to_minutes(&mut draft, minutes, out, &config)?,
         (Some(_), Some(_)) => println!(
             "--minutes needs the reward: repeat the command with --overwrite once it is written"
         ),
@@ -207,7 +234,7 @@ fn write_config(args: &Args, teacher: Option<Arc<Teacher>>, out: &Path) -> Resul
     }
     describe(&draft, &dataset);
     reward_file.describe();
-    for prompt in data::first_prompts(&dataset, &model.tokenizer)? {
+    for prompt in data::first_prompts(&config, &dataset, &model.tokenizer)? {
         println!("{prompt}");
     }
     if let Some(teacher) = &teacher {
@@ -264,26 +291,6 @@ fn write_reward_file(draft: &Draft) -> Result<Option<String>, Failure> {
     } else {
         None
     })
-}
-
-/// Times the config in `out`, and rewrites it with as many steps as fit into `minutes`.
-fn fit_to_minutes(
-    draft: &mut Draft,
-    minutes: f64,
-    out: &Path,
-    config: &RunConfig,
-) -> Result<(), Failure> {
-    let mut seconds = trial::seconds_per_step(out, config)?;
-    let mut steps = draft.fit_to(60.0 * minutes / seconds);
-    if draft.update_recipe() {
-        // Another rank or batch size changes the time of a step.
-        write(out, &draft.to_toml(), true)?;
-        seconds = trial::seconds_per_step(out, config)?;
-        steps = draft.fit_to(60.0 * minutes / seconds);
-    }
-    write(out, &draft.to_toml(), true)?;
-    println!("{steps} steps of {seconds:.1} s fit into {minutes} minutes, with the evaluations");
-    Ok(())
 }
 
 /// Prints how the dataset was understood.

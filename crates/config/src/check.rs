@@ -114,6 +114,12 @@ fn check_sft(config: &RunConfig, reader: &mut ConfigReader) {
     if sft.source.is_some() && sft.from != ExampleSource::Answers {
         reader.error_at("sft.source", "needs sft.from = \"answers\"");
     }
+    if !sft.filter.is_empty() && sft.from != ExampleSource::Answers {
+        reader.error_at("sft.filter", "needs sft.from = \"answers\"");
+    }
+    if !sft.filter.is_empty() && config.sft_source().is_none() {
+        reader.error_at("sft.filter", "needs sft.source, or one data.source");
+    }
     for (key, field) in [
         ("sft.question_field", &sft.question_field),
         ("sft.answer_field", &sft.answer_field),
@@ -197,6 +203,10 @@ fn check_data(config: &RunConfig, reader: &mut ConfigReader) {
     if data.source.is_some() && !data.sources.is_empty() {
         let message = "data.sources is also set; keep only one of them";
         reader.error_at("data.source", message);
+    }
+    if !data.held_out_filter.is_empty() && config.held_out_source().is_none() {
+        let message = "needs data.held_out_source, or one data.source";
+        reader.error_at("data.held_out_filter", message);
     }
     if data.tokenized && config.has_environment() {
         let message = "can't be used with an [environment], whose program writes the prompts";

@@ -488,9 +488,34 @@ impl RunConfig {
         self.stage_schedule().is_offline(step)
     }
 
-    /// Returns the number of steps at the start of the run that train on `sft.source`.
+    /// Returns the dataset that the held-out examples come from, unless they are drawn from the training
+    /// examples.
+    pub fn held_out_source(&self) -> Option<&str> {
+        self.own_or_filtered_source(
+            self.data.held_out_source.as_deref(),
+            &self.data.held_out_filter,
+        )
+    }
+
+    /// Returns the dataset of the SFT steps, unless they have the same examples as RL.
+    pub fn sft_source(&self) -> Option<&str> {
+        self.own_or_filtered_source(self.sft.source.as_deref(), &self.sft.filter)
+    }
+
+    fn own_or_filtered_source<'a>(
+        &'a self,
+        own: Option<&'a str>,
+        filter: &[String],
+    ) -> Option<&'a str> {
+        if filter.is_empty() {
+            return own;
+        }
+        own.or(self.data.source.as_deref())
+    }
+
+    /// Returns the number of steps at the start of the run that train on [`Self::sft_source`].
     pub fn steps_on_sft_source(&self) -> u64 {
-        if self.sft.source.is_some() {
+        if self.sft_source().is_some() {
             self.sft.steps
         } else {
             0
@@ -556,9 +581,29 @@ impl RunConfig {
     }
 
     fn fill_schedule(&mut self) {
-        let rest = self.run.steps.saturating_sub(self.schedule_start()).max(1);
+        let rest = self.default_schedule_steps();
         let schedule = *self.learner.schedule_steps.get_or_insert(rest);
-        self.learner.warmup_steps.get_or_insert(schedule / 10);
+        self.learner
+            .warmup_steps
+            .get_or_insert(default_warmup_steps(schedule));
+    }
+
+    fn default_schedule_steps(&self) -> u64 {
+        self.run.steps.saturating_sub(self.schedule_start()).max(1)
+    }
+
+    /// Whether `key` is one of the learning-rate schedule, and has the value that the run's length gives it.
+    pub fn follows_length(&self, key: &str) -> bool {
+        let learner = &self.learner;
+        match key {
+            "learner.schedule_steps" => {
+                learner.schedule_steps == Some(self.default_schedule_steps())
+            }
+            "learner.warmup_steps" => {
+                learner.warmup_steps == learner.schedule_steps.map(default_warmup_steps)
+            }
+            _ => false,
+        }
     }
 
     /// Returns the source of each model and dataset, with its key.
@@ -666,6 +711,10 @@ impl RunConfig {
             self.fill_token_limits();
         }
     }
+}
+
+fn default_warmup_steps(schedule_steps: u64) -> u64 {
+    schedule_steps / 10
 }
 
 /// Returns the error message for a top-level entry that isn't a known section.

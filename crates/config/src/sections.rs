@@ -413,6 +413,14 @@ section! {
         /// removed from the training data. `filter` and `limit` don't apply to it.
         #[public = Location]
         held_out_source: Option<String> = None;
+        /// Conditions for the rows that the held-out examples are taken from, such as `split == "dev"`.
+        /// They apply to held_out_source, or else to data.source, whose other rows are trained on.
+        #[public = Text]
+        held_out_filter: Vec<String> = Vec::new();
+        /// Field that puts the rows into groups, such as a template or a database. Whole groups are held
+        /// out, and no row of their groups is trained on. A row without a value is a group of its own.
+        #[public = Text]
+        held_out_by: Option<String> = None;
         /// Shuffle the examples in every epoch. false: keep the order of the file.
         shuffle: bool = true;
         /// Drop rows that repeat an earlier one in their prompt and in all that rewards read, and train on
@@ -427,7 +435,7 @@ section! {
         /// predict the majority class.
         balance_labels: bool = false;
         /// Number of passes over the training set. The run ends after them, or after run.steps if
-        /// that comes first. Steps on sft.source are added. Unset: only run.steps applies.
+        /// that comes first. Steps on sft.source or sft.filter are added. Unset: only run.steps applies.
         #[change = Resume]
         #[unit = "epochs"]
         #[range = 1e-6..=1e6]
@@ -849,6 +857,10 @@ section! {
         /// Unset: SFT and RL share `[data]`.
         #[public = Location]
         source: Option<String> = None;
+        /// Conditions for the rows of the SFT steps, such as `solution != ""`. They apply to sft.source, or
+        /// else to the rows of data.source that pass data.filter. RL still trains on all of `[data]`.
+        #[public = Text]
+        filter: Vec<String> = Vec::new();
         /// Field of sft.source with the question. Unset: as in `[data]`.
         #[public = Text]
         question_field: Option<String> = None;

@@ -54,7 +54,10 @@ pub use dataset::{
         separation::Separation,
         stored::{ExampleSnapshot, ExamplesFile, StoredExamples},
     },
-    sft::{HELD_OUT_LOSS_EXAMPLES, ReplyWriter, SftSchedule, reference_message, sft_schedule},
+    sft::{
+        HELD_OUT_LOSS_EXAMPLES, ReferenceReplies, ReferenceReply, ReplyWriter, SftSchedule,
+        reference_message, sft_schedule, worked_solution,
+    },
 };
 pub use diagnostics::{
     check::check,
@@ -99,5 +102,7 @@ pub use tina_reply::literal;
 
 #[cfg(test)]
 mod layer_tests;
+#[cfg(test)]
+mod split_tests;
 #[cfg(test)]
 mod tests;

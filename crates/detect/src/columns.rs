@@ -9,7 +9,8 @@ use tina_data::{
 use tina_reward::{calls::reference_function_names, task::TaskName};
 
 use crate::{
-    DetectError, Reading, Request, TargetKind, Unsure, checkers, filters,
+    DetectError, Reading, Request, TargetKind, Unsure, checkers,
+    filters::{self, SplitColumn},
     ground_truth::Sources,
     guess::{self, languages::language, profile::ValueType},
     kind::Target,
@@ -42,6 +43,8 @@ pub(crate) struct Columns {
     pub(crate) answer_fields: Vec<String>,
     /// The column with the reasoning that SFT trains on before the answer.
     pub(crate) reasoning: Option<String>,
+    /// The column with the worked answers that SFT trains on, instead of the references.
+    pub(crate) solution: Option<String>,
     /// Whether the answer after that reasoning is put into `\boxed{}`.
     pub(crate) boxes_answers: bool,
     /// Whether no column has references, so that the config names none.
@@ -54,6 +57,7 @@ pub(crate) struct Columns {
     pub(crate) filters: Vec<String>,
     /// The condition among `filters` that was guessed from a column of split names.
     pub(crate) split_filter: Option<String>,
+    pub(crate) splits: Option<SplitColumn>,
     /// The kind of target, if the columns settle it.
     pub(crate) target: Option<Target>,
     /// Whether the references are only for a reward, so that the run can't use SFT.
@@ -79,6 +83,8 @@ impl Columns {
         let mut found = Self::find(request, source, table)?;
         if request.reward.is_some() {
             found.mixed_sources = None;
+        }
+        if request.leaves_references_to_reward() {
             found.doubt = None;
             found = found.for_reward(TargetKind::CheckerData, "--reward names a reward function");
         }
@@ -221,7 +227,9 @@ impl Columns {
             let target = target.and_then(|found| table.column(&found.answer));
             match target.filter(|target| !target.overlaps(checker)) {
                 Some(target)
-                    if target.value_type == ValueType::Text && request.reward.is_none() =>
+                    if target.value_type == ValueType::Text
+                        && request.reward.is_none()
+                        && !request.asks_for_sft() =>
                 {
                     let problem = format!(
                         "the rows have both a text in {:?}, and {path:?} for a reward",
@@ -363,11 +371,15 @@ impl Columns {
     }
 
     pub(crate) fn add_filters(&mut self, request: &Request, table: &Table) {
+        self.splits = filters::split_column(table, &self.answer);
+        if self.needs_rl && self.layout.is_some() {
+            // RL datasets have a file for each split, and `extra_info.split` only says where a row is from.
+            self.splits.take_if(|column| column.path.contains('.'));
+        }
         if let Some(given) = &request.filter {
             self.filters.clone_from(given);
-        } else if !(self.needs_rl && self.layout.is_some()) {
-            // RL datasets have a file for each split, and a field `split` only says where a row is from.
-            self.split_filter = filters::training_rows(table, &self.answer);
+        } else {
+            self.split_filter = self.splits.as_ref().map(|column| column.training.clone());
             self.filters.extend(self.split_filter.clone());
         }
         if let Some(filter) = filters::good_replies(table, &self.answer) {

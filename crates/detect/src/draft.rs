@@ -1,7 +1,9 @@
-//! Chooses the settings of a config. `inspection` reads the whole dataset, and `text` renders the
-//! result. `distillation` adapts them to a teacher, and `inheritance` takes those of the teacher's run.
+//! Chooses the settings of a config. `inspection` reads the whole dataset, `approach` chooses the method,
+//! and `text` renders the result.
+//! `distillation` adapts them to a teacher, and `inheritance` takes those of the teacher's run.
 //! `copies` checks that the reward doesn't accept a copy of the prompt.
 
+mod approach;
 mod copies;
 mod distillation;
 mod inheritance;
@@ -15,18 +17,17 @@ use tina_data::{Example, ProgressCallback};
 use tina_model_files::TextModel;
 use tina_reward::task::{TaskName, json_schema};
 
-use self::{distillation::Distillation, inspection::Inspection};
+use self::{approach::Approach, distillation::Distillation, inspection::Inspection};
 use crate::{
     DetectError, Located, RewardFile, RewardFunction, TargetKind,
     columns::Columns,
     examples::{self, longest},
-    instruction::OwnInstruction,
     kind::Target,
     leaks,
     prompts::{Instruction, InstructionPlace, PromptFormat},
     rewards::Rewards,
     schedule::Schedule,
-    traces::starts_with_thought,
+    validation::ValidationSplit,
 };
 
 /// The number of held-out examples, which gives a confidence interval for accuracy that is at most
@@ -73,9 +74,14 @@ pub struct Draft {
     task: TaskName,
     trained_on: usize,
     held_out: usize,
-    /// The schedule of supervised fine-tuning (SFT), or `None` if the run uses RL.
+    validation: Option<ValidationSplit>,
+    /// The value of `data.held_out_by`.
+    held_out_by: Option<String>,
+    /// The schedule of supervised fine-tuning (SFT), or `None` if the run has no such steps.
     sft: Option<Schedule>,
-    /// The number of steps if the run uses RL.
+    /// The value of `sft.filter`.
+    sft_filter: Vec<String>,
+    /// The number of RL steps, which follow those of SFT. It is 0 if the run has none.
     rl_steps: u64,
     /// The first invalid row, which the config quotes in a comment.
     bad_row: Option<String>,
@@ -109,15 +115,6 @@ struct Limits {
     max_target_tokens: Option<usize>,
 }
 
-/// How the run trains, and whether the model thinks before it answers.
-#[derive(Clone, Copy)]
-struct Method {
-    uses_sft: bool,
-    skips_thinking: bool,
-    /// Whether completions are much longer than the reference answers.
-    reasons: bool,
-}
-
 /// Turns a file name into a valid run name, which has only letters, digits, `-` and `_`.
 pub fn run_name(name: &str) -> String {
     let plain = name.replace(|c: char| !c.is_alphanumeric() && c != '_', "-");
@@ -127,61 +124,26 @@ pub fn run_name(name: &str) -> String {
     }
 }
 
-impl Method {
-    fn choose(data: &Inspection, found: &Located, model: &TextModel) -> Self {
-        let (kind, columns) = (&data.target.kind, &found.columns);
-        let template = model.chat.as_ref().map_or("", |chat| chat.text());
-        let is_prompted_to_reason = data.own_instruction == OwnInstruction::Reasoning
-            && !kind.has_own_task()
-            && *kind != TargetKind::Calls;
-        let may_use_sft = !columns.needs_rl && !is_prompted_to_reason;
-        let needs_no_reward = columns.reasoning.is_some()
-            || may_use_sft
-                && (kind.suits_sft() || data.has_earlier_replies || data.task == TaskName::Label);
-        let has_thoughts = *kind == TargetKind::Reasoning
-            || data
-                .survey
-                .targets
-                .iter()
-                .any(|text| starts_with_thought(text))
-            || data
-                .survey
-                .read
-                .examples
-                .iter()
-                .any(|example| example.reasoning.is_some());
-        let skips_thinking =
-            needs_no_reward && !has_thoughts && template.contains("enable_thinking");
-        let has_think_tags = model.tokenizer.reply_format().think_tags().is_some();
-        let thinks = has_think_tags && !skips_thinking && !kind.has_own_task();
-        let suits_sft = needs_no_reward || may_use_sft && *kind == TargetKind::Choice && !thinks;
-        Self {
-            uses_sft: suits_sft && found.request.teacher.is_none(),
-            skips_thinking,
-            reasons: thinks || is_prompted_to_reason,
-        }
-    }
-}
-
 impl Limits {
     /// `room` is the number of tokens that a prompt may have, and usually also a completion.
     fn choose(
         data: &Inspection,
-        method: Method,
+        approach: Approach,
         template: &str,
         room: usize,
         model: &TextModel,
     ) -> Result<Self, DetectError> {
+        let survey = data.for_sft();
         let mut with_reasoning = Vec::new();
-        if method.uses_sft {
-            for example in &data.survey.read.examples {
+        if approach.method.has_sft() {
+            for example in &survey.read.examples {
                 with_reasoning.extend(example.earlier_whole_replies());
                 if example.reasoning.is_some() {
                     with_reasoning.push(example.whole_reply());
                 }
             }
         }
-        let targets = data.survey.targets.iter().map(String::as_str);
+        let targets = survey.targets.iter().map(String::as_str);
         let targets = targets.chain(with_reasoning.iter().map(AsRef::as_ref));
         let for_longest =
             || Ok::<_, DetectError>(longest(targets, model)? * 4 / 3 + SENTENCE_TOKENS);
@@ -189,7 +151,8 @@ impl Limits {
         let is_calculated = kind.is_number() || *kind == TargetKind::Formula;
         let max_tokens = match kind {
             _ if !with_reasoning.is_empty() => Some(for_longest()?),
-            _ if kind.is_for_checker() || method.reasons => None,
+            _ if data.solutions.is_some() => Some(for_longest()?),
+            _ if kind.is_for_checker() || approach.reasons => None,
             _ if is_calculated && !model.config.is_small() => None,
             TargetKind::Number => Some(CALCULATION_TOKENS),
             TargetKind::MostlyNumber => Some(for_longest()?.max(CALCULATION_TOKENS)),
@@ -197,7 +160,7 @@ impl Limits {
         };
         let longest_prompt = examples::longest_prompt(&data.survey.read.examples, model)?;
         let prompt_tokens = (longest_prompt + TEMPLATE_TOKENS).min(room);
-        let has_oversized_targets = method.uses_sft && data.survey.has_oversized_answers;
+        let has_oversized_targets = approach.method.has_sft() && survey.has_oversized_answers;
         let mut max_prompt_tokens =
             (prompt_tokens > DEFAULT_MAX_PROMPT_TOKENS).then_some(prompt_tokens);
 
@@ -230,9 +193,10 @@ impl Draft {
         let (model, out) = (to.model, to.config);
         // Half of the context is for the prompt, and the other half for the completion.
         let room = model.config.max_positions / 2;
-        let data = Inspection::new(&found, model, room, note)?;
+        let mut data = Inspection::new(&found, model, room, note)?;
         data.check_guesses(&found)?;
         data.settle(&mut found);
+        data.settle_validation(&mut found);
         let instruction = Instruction::new(&data.instruction(&found, model), &found);
         let leaks = leaks::warnings(&found.table, &found.columns, &instruction.fields);
         found
@@ -241,12 +205,13 @@ impl Draft {
             .extend(instruction.notes.iter().cloned().chain(leaks));
 
         let (read, request) = (&data.survey.read, &found.request);
-        let method = Method::choose(&data, &found, model);
+        let approach = Approach::choose(&data, &found, model)?;
+        let method = approach.method;
         let stats = data.stats(model)?;
-        let sft = method.uses_sft.then(|| stats.schedule());
+        let sft = method.has_sft().then(|| stats.schedule());
         let held_out = sft.as_ref().map(|schedule| schedule.held_out);
-        let held_out = held_out.unwrap_or(HELD_OUT.min(stats.count / 4));
-        let place = if method.uses_sft && !stats.are_long() {
+        let held_out = held_out.unwrap_or(HELD_OUT.min(stats.max_held_out()));
+        let place = if method.has_sft() && !stats.are_long() {
             InstructionPlace::Start
         } else {
             InstructionPlace::End
@@ -266,25 +231,31 @@ impl Draft {
             repairs: request.repairs.clone(),
             encoding: request.encoding.clone().or_else(|| data.guessed_encoding()),
             task: data.task,
-            trained_on: stats.count - held_out,
+            trained_on: stats.trained_on(held_out),
             held_out,
+            held_out_by: request.held_out_by.clone(),
             sft,
-            rl_steps: RL_STEPS,
+            sft_filter: data.sft_filter(&found),
+            rl_steps: if method.has_rl() { RL_STEPS } else { 0 },
             bad_row: data.first_bad_row(&found, room)?,
             tools: tools.transpose()?,
             has_one_tool_list: has_one_tool_list(&read.examples),
             prompt_format: data.prompt_format,
-            limits: Limits::choose(&data, method, &template, room, model)?,
+            limits: Limits::choose(&data, approach, &template, room, model)?,
             template,
             schema: schema.map(|schema| schema.to_string()),
             all_turns: data.has_earlier_replies,
-            skips_thinking: method.skips_thinking,
-            reasons: method.reasons,
+            skips_thinking: approach.skips_thinking,
+            reasons: approach.reasons,
             rewards: Rewards::choose(&found, &data.target.kind, to),
             has_given_reward: request.reward.is_some(),
             distillation: None,
             columns: found.columns,
             target: data.target,
+            validation: data
+                .validation
+                .map(|split| split.relative_to(out))
+                .transpose()?,
         };
         draft.guard_against_copies(&read.examples, request);
         draft.distill(request, &found.table, to)?;
@@ -307,13 +278,12 @@ impl Draft {
             self.target.reason
         );
         let method = match self.sft {
-            Some(_) => {
-                "method: supervised fine-tuning (SFT); without the config's [sft] section, it is GRPO"
-            }
+            Some(_) if self.rl_steps > 0 => "method: supervised fine-tuning (SFT), and then GRPO",
+            Some(_) => "method: supervised fine-tuning (SFT); --method selects another",
             None if self.distillation.is_some() => {
                 "method: on-policy distillation from the teacher"
             }
-            None => "method: GRPO",
+            None => "method: GRPO; --method selects another",
         };
         let mut lines = vec![layout];
         if !self.inherits_task() {
@@ -321,24 +291,56 @@ impl Draft {
         }
         lines.push(method.to_owned());
         lines.extend(self.columns.notes.iter().cloned());
+        lines.extend(self.method_note().map(str::to_owned));
         lines.extend(self.rewards.notes.iter().cloned());
         lines.extend(self.distillation.iter().flat_map(|own| own.notes.clone()));
         lines
     }
 
-    /// Changes the run's length so that it takes as long as `budget` steps, including its
-    /// evaluations. Returns the new number of steps.
-    pub fn fit_to(&mut self, budget: f64) -> u64 {
-        match &mut self.sft {
-            Some(schedule) => {
-                schedule.fit_to(budget);
-                schedule.steps as u64
-            }
-            None => {
-                self.rl_steps = ((RL_TRAINING_SHARE * budget) as u64).max(1);
-                self.rl_steps
-            }
+    /// Says what the method or its reward may get wrong on these targets.
+    fn method_note(&self) -> Option<&'static str> {
+        let columns = &self.columns;
+        let has_bare_targets =
+            self.sft.is_some() && columns.solution.is_none() && columns.reasoning.is_none();
+        if has_bare_targets
+            && self.target.kind.is_number()
+            && self.task == TaskName::Answer
+            && !self.all_turns
+        {
+            return Some(
+                "warning: SFT on the bare results of calculations teaches the model to guess; --solution names a \
+                 column with worked answers",
+            );
         }
+        if has_bare_targets && self.task == TaskName::Text && !self.has_given_reward {
+            return Some(
+                "similarity to the references selects the best adapter; to check the answers instead, as by \
+                 running queries: --method sft --reward FILE",
+            );
+        }
+        None
+    }
+
+    pub fn sft_steps(&self) -> u64 {
+        self.sft
+            .as_ref()
+            .map_or(0, |schedule| schedule.steps as u64)
+    }
+
+    pub fn rl_steps(&self) -> u64 {
+        self.rl_steps
+    }
+
+    /// Changes the length of SFT so that it takes as long as `budget` of its steps, including its evaluations.
+    pub fn fit_sft_to(&mut self, budget: f64) {
+        if let Some(schedule) = &mut self.sft {
+            schedule.fit_to(budget);
+        }
+    }
+
+    /// Works like [`Self::fit_sft_to`], for the RL steps.
+    pub fn fit_rl_to(&mut self, budget: f64) {
+        self.rl_steps = ((RL_TRAINING_SHARE * budget) as u64).max(1);
     }
 
     /// Chooses the SFT recipe for the run's current length, and returns whether it changed.
@@ -353,6 +355,16 @@ impl Draft {
     /// Returns the file that the config's reward needs, if it needs one.
     pub fn reward_file(&self) -> Option<&RewardFile> {
         self.rewards.file.as_ref()
+    }
+}
+
+impl ValidationSplit {
+    fn relative_to(self, config: &Path) -> Result<Self, DetectError> {
+        let source = self.source.map(|source| from_folder_of(config, &source));
+        Ok(Self {
+            source: source.transpose()?,
+            ..self
+        })
     }
 }
 

@@ -36,6 +36,8 @@ pub(crate) fn format(
         question_fields: columns.question_fields.clone(),
         answer_fields: columns.answer_fields.clone(),
         reasoning_field: columns.reasoning.clone(),
+        group_field: request.held_out_by.clone(),
+        needs_group_field: true,
         filter: filter.collect::<Result<_, _>>()?,
         ..RowFormat::new(&columns.question, &columns.answer, template)
     })

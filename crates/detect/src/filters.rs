@@ -1,6 +1,8 @@
 //! Finds the rows that aren't meant for training: those of a test split, and replies that are
 //! marked as bad.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 use tina_data::rows;
 
@@ -20,8 +22,22 @@ const RATINGS: [&str; 6] = [
     "preferred",
 ];
 
-/// Returns the condition for the training rows, if a column says to which split each row belongs.
-pub(crate) fn training_rows(table: &Table, answer: &str) -> Option<String> {
+/// A column that says to which split each row belongs.
+pub(crate) struct SplitColumn {
+    pub(crate) path: String,
+    /// The names of the splits in the first rows.
+    pub(crate) names: BTreeSet<String>,
+    /// The condition for the training rows.
+    pub(crate) training: String,
+}
+
+/// Returns the condition for the rows whose field at `path` is one of `names`.
+pub(crate) fn has_one_of(path: &str, names: impl IntoIterator<Item = String>) -> String {
+    format!("{path} in {}", Value::from_iter(names))
+}
+
+/// Returns `None` unless some of the rows are for training.
+pub(crate) fn split_column(table: &Table, answer: &str) -> Option<SplitColumn> {
     let is_split = |value: &String| !value.contains(' ') && Split::from_name(value).is_some();
     let has_splits = |column: &&Column| {
         // Ids such as `train_17` mention a split too, but they don't recur.
@@ -31,11 +47,15 @@ pub(crate) fn training_rows(table: &Table, answer: &str) -> Option<String> {
     };
     let mut others = table.columns.iter().filter(|column| column.path != answer);
     let column = others.find(has_splits)?;
-    let is_training = |value: &&str| Split::from_name(value) == Some(Split::Train);
-    let values = column.values.iter().map(String::as_str);
-    let mut values: Vec<&str> = values.filter(is_training).collect();
-    values.sort_unstable();
-    (!values.is_empty()).then(|| format!("{} in {}", column.path, Value::from(values)))
+
+    let names = BTreeSet::from_iter(column.values.iter().cloned());
+    let is_training = |name: &&String| Split::from_name(name) == Some(Split::Train);
+    let training = Vec::from_iter(names.iter().filter(is_training).cloned());
+    (!training.is_empty()).then(|| SplitColumn {
+        path: column.path.clone(),
+        names,
+        training: has_one_of(&column.path, training),
+    })
 }
 
 /// Returns the condition for the rows that are marked as good, if the answers are replies with a

@@ -17,10 +17,10 @@ mod targets;
 use tina_data::first_names;
 use tina_reward::task::TaskName;
 
+pub(crate) use self::targets::CLEAR_NAME;
 use self::{
     profile::{Column, ValueType},
     roles::{Given, Roles},
-    targets::CLEAR_NAME,
 };
 use crate::{
     DetectError, Reading, Request, TargetKind, columns::Columns, instruction::are_questions,
@@ -73,8 +73,9 @@ pub(crate) fn columns(
     if is_chat(input, target) {
         return Ok(Columns::new(&input.path, vec![input.path.clone()]));
     }
-    if request.reward.is_some() {
-        return Ok(Columns::new(&input.path, Vec::new()));
+    if request.leaves_references_to_reward() {
+        let reference = target.filter(|target| target.name.target_weight() >= CLEAR_NAME);
+        return Ok(Columns::new(&input.path, paths(reference.as_slice())));
     }
     match target {
         Some(_) => from_roles(request, &roles, table),
@@ -123,7 +124,7 @@ pub(crate) fn features(
     mut questions: Vec<String>,
     mut answers: Vec<String>,
 ) -> Result<Columns, DetectError> {
-    let are_guessed = answers.is_empty() && request.reward.is_none();
+    let are_guessed = answers.is_empty() && !request.leaves_references_to_reward();
     if are_guessed {
         match &features::targets(&table.columns, &questions)[..] {
             [one] if features::is_predicted(table, one) => answers.push(one.clone()),

@@ -6,9 +6,11 @@
 //!    `guess` scores the columns of any other table. `checkers` recognizes data that is meant for a
 //!    reward function, `ground_truth` does so for each source of an RL dataset, and `filters` finds
 //!    the rows to leave out. `traces` finds reasoning, and `leaks` the inputs that give the answer
-//!    away. All of them look at a `table` of the first rows.
+//!    away. `solutions` finds worked answers that are only for SFT. All of them look at a `table` of the
+//!    first rows.
 //! 3. `kind` tells the [`TargetKind`], from which the method, the reward and the [`instruction`]
-//!    follow. `survey` and `examples` read all rows for that.
+//!    follow. `survey` and `examples` read all rows for that, and `validation` finds the dataset's own
+//!    validation split.
 //! 4. [`Draft`] chooses the settings, with `schedule` and `recipe` for supervised fine-tuning (SFT),
 //!    `prompts` for the template and `rewards` for the rewards, and renders the config.
 //!
@@ -30,16 +32,19 @@ mod kind;
 mod layouts;
 mod leaks;
 mod locate;
+mod method;
 mod notes;
 mod prompts;
 mod recipe;
 mod rewards;
 mod schedule;
+mod solutions;
 mod splits;
 mod survey;
 mod table;
 mod teacher;
 mod traces;
+mod validation;
 
 use std::sync::Arc;
 
@@ -52,6 +57,7 @@ pub use self::{
     error::{DetectError, Reading, Unsure},
     kind::TargetKind,
     locate::{Located, locate},
+    method::TrainingMethod,
     rewards::{RewardFile, RewardFunction},
     teacher::{Teacher, TeacherRun},
 };
@@ -65,7 +71,10 @@ pub struct Request {
     pub question: Option<String>,
     /// The column with the reference answer, or several with commas between them.
     pub answer: Option<String>,
+    /// The column with worked answers, which SFT trains on instead of the reference answers.
+    pub solution: Option<String>,
     pub task: Option<TaskName>,
+    pub method: Option<TrainingMethod>,
     pub instruction: Option<String>,
     /// A file with tool definitions.
     pub tools: Option<String>,
@@ -73,6 +82,8 @@ pub struct Request {
     pub reward: Option<String>,
     /// The conditions for the rows to train on. An empty list selects all rows.
     pub filter: Option<Vec<String>>,
+    /// The value of `data.held_out_by`.
+    pub held_out_by: Option<String>,
     /// The value of `data.repairs`.
     pub repairs: Vec<Repair>,
     /// The value of `data.encoding`.
@@ -82,6 +93,26 @@ pub struct Request {
 }
 
 impl Request {
+    /// Returns the method, if the user's options settle it.
+    fn given_method(&self) -> Option<TrainingMethod> {
+        let for_solutions = self
+            .solution
+            .is_some()
+            .then_some(TrainingMethod::SftThenGrpo);
+        let for_reward = self.reward.is_some().then_some(TrainingMethod::Grpo);
+        self.method.or(for_solutions).or(for_reward)
+    }
+
+    fn asks_for_sft(&self) -> bool {
+        self.given_method().is_some_and(TrainingMethod::has_sft)
+    }
+
+    /// Whether only the user's reward reads the references, so that they may be anything, or missing.
+    fn leaves_references_to_reward(&self) -> bool {
+        let are_targets = self.task.is_some() || self.asks_for_sft() && self.solution.is_none();
+        self.reward.is_some() && !are_targets
+    }
+
     /// Returns what the config will say about how to read the files.
     fn file_repairs(&self) -> Result<Repairs, DataError> {
         Repairs::from_list(&self.repairs)

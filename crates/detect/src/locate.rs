@@ -11,10 +11,9 @@ use tina_reward::task::TaskName;
 use crate::{
     DetectError, Request, Unsure,
     columns::Columns,
-    examples,
+    examples, solutions,
     splits::training_split,
     table::{Table, first_rows},
-    traces,
 };
 
 /// The most levels of lists that are turned into rows.
@@ -30,19 +29,22 @@ pub struct Located {
     pub(crate) source: Source,
     pub(crate) table: Table,
     pub(crate) columns: Columns,
+    /// The folder that the user named, if only its training split is read.
+    pub(crate) folder: Option<String>,
 }
 
 /// Selects the training split of a folder, the sheet of a workbook, and the list in each row whose
 /// items are the examples. Then it chooses their columns.
 pub fn locate(request: &Request) -> Result<Located, DetectError> {
     let (mut request, mut notes) = (request.clone(), Vec::new());
+    let mut folder = None;
     if let Some(split) = training_split(Path::new(&request.source)) {
         let split = split.display().to_string();
         notes.push(format!(
             "of the files in {}, only {split} is trained on",
             request.source
         ));
-        request.source = split;
+        folder = Some(std::mem::replace(&mut request.source, split));
     }
     if let Some((cover, sheet)) = sheet_after_cover(&request.source) {
         notes.push(format!(
@@ -66,6 +68,7 @@ pub fn locate(request: &Request) -> Result<Located, DetectError> {
     }
     notes.extend(joined_files_note(&found.source.files()?));
     found.columns.notes.splice(..0, notes);
+    found.folder = folder;
     Ok(found)
 }
 
@@ -76,7 +79,7 @@ impl Located {
         table.set_history_aside(&request);
         let mut columns = match &request.teacher {
             Some(teacher) => teacher.detect_columns(&request, &source, &mut table),
-            None => traces::detect_columns(&request, &source, &mut table),
+            None => solutions::detect_columns(&request, &source, &mut table),
         };
         // A warning about the file often says why a column is missing.
         if let Err(DetectError::Unsure(unsure)) = &mut columns {
@@ -89,6 +92,7 @@ impl Located {
             request,
             source,
             table,
+            folder: None,
         })
     }
 

@@ -33,7 +33,9 @@ pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns
              whole; to train on the replies alone, put them in a column of their own".to_owned(),
         );
     }
-    if request.task.is_none() && request.reward.is_none() && has_marked_results(table, columns) {
+    let may_use_steps =
+        request.task.is_none() && request.reward.is_none() && !request.asks_for_sft();
+    if may_use_steps && has_marked_results(table, columns) {
         notes.push(
             "only the result after #### is used; to train on the steps before it: --task reasoning"
                 .to_owned(),

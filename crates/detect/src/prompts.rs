@@ -118,6 +118,7 @@ fn is_input(name: &str, found: &Located) -> bool {
     match name {
         "question" => true,
         "answer" => false,
+        _ if columns.solution.as_deref() == Some(name) => false,
         _ => !is_target && found.table.has(name),
     }
 }

@@ -4,7 +4,10 @@ use std::path::{Path, PathBuf};
 
 use toml::Value;
 
-use crate::{Destination, Located, TargetKind, layouts::REASONING_GYM, notes::has_marked_results};
+use crate::{
+    Destination, Located, TargetKind, columns::Columns, layouts::REASONING_GYM,
+    notes::has_marked_results,
+};
 
 const DEFAULT_FUNCTION: &str = "compute_score";
 const PLACEHOLDER: &str = include_str!("rewards/placeholder.py");
@@ -87,11 +90,12 @@ impl Rewards {
     }
 
     pub(crate) fn choose(found: &Located, kind: &TargetKind, to: &Destination<'_>) -> Self {
-        if !kind.is_for_checker() {
+        let is_given = found.request.reward.is_some();
+        if !is_given && !kind.is_for_checker() {
             return Self::from_toml(built_in(kind).to_owned());
         }
         let columns = &found.columns;
-        if *kind == TargetKind::Tests {
+        if !is_given && *kind == TargetKind::Tests {
             return Self::from_toml(code(&columns.answer));
         }
         let config = to.config;
@@ -108,7 +112,7 @@ impl Rewards {
         let mixed = columns.mixed_sources.as_ref();
         let is_unused = mixed.is_some_and(|sources| sources.others.is_empty());
         let written = if is_unused { &[] } else { &own[..] };
-        let eval_keys = eval_keys(&columns.answer, written, &mut notes);
+        let eval_keys = eval_keys(columns, written, &mut notes);
         let Some(sources) = &columns.mixed_sources else {
             return Self {
                 toml: functions(found, &path, &own).join("\n"),
@@ -218,14 +222,17 @@ fn notes(found: &Located, own: &[RewardFunction]) -> Vec<String> {
 }
 
 /// Of several functions, only one that reads the reference answer can say whether a completion is correct.
-fn eval_keys(answer: &str, own: &[RewardFunction], notes: &mut Vec<String>) -> String {
+fn eval_keys(columns: &Columns, own: &[RewardFunction], notes: &mut Vec<String>) -> String {
     if own.len() < 2 {
         return String::new();
     }
-    let column = answer.split('.').next().unwrap_or(answer);
-    let reads_answer =
-        |function: &&RewardFunction| function.reads.iter().any(|name| name == column);
-    if let [only] = Vec::from_iter(own.iter().filter(reads_answer))[..] {
+    for answer in [&columns.answer].into_iter().chain(&columns.solution) {
+        let column = answer.split('.').next().unwrap_or(answer);
+        let reads_answer =
+            |function: &&RewardFunction| function.reads.iter().any(|name| name == column);
+        let [only] = Vec::from_iter(own.iter().filter(reads_answer))[..] else {
+            continue;
+        };
         let name = &only.name;
         notes.push(format!(
             "accuracy is measured by {name}, the only function that reads the column {column:?} (eval.reward)"

@@ -49,8 +49,10 @@ const EVALUATION_SHARE: f64 = 0.2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DatasetStats<'a> {
     pub(crate) kind: &'a TargetKind,
-    /// The total number of examples, including those that will be held out.
+    /// The number of examples. The held-out ones are among them, unless there are `others`.
     pub(crate) count: usize,
+    /// The number of further examples that can be held out.
+    pub(crate) others: Option<usize>,
     pub(crate) different_answers: usize,
     /// The mean number of tokens per question.
     pub(crate) question_tokens: usize,
@@ -129,12 +131,23 @@ impl DatasetStats<'_> {
         }
     }
 
+    pub(crate) fn max_held_out(&self) -> usize {
+        self.others.unwrap_or(self.count / 4)
+    }
+
+    pub(crate) fn trained_on(&self, held_out: usize) -> usize {
+        match self.others {
+            Some(_) => self.count,
+            None => self.count - held_out,
+        }
+    }
+
     fn for_long_targets(&self) -> Schedule {
-        let held_out = (self.count / 4).min(*HELD_OUT.start());
+        let held_out = self.max_held_out().min(*HELD_OUT.start());
         let affordable = TOKEN_BUDGET / (self.question_tokens + self.answer_tokens + TURN_TOKENS);
         let examples = affordable
             .clamp(EXTRACTION_EXAMPLES, LONG_TARGET_EXAMPLES)
-            .min(MAX_EPOCHS * (self.count - held_out));
+            .min(MAX_EPOCHS * self.trained_on(held_out));
         let recipe = Recipe::for_length(examples, self.long_recipe());
         let is_small = examples < 2 * MIN_STEPS * LONG_TARGET_BATCH;
         let prompts_per_step = if is_small || self.are_long() {
@@ -155,8 +168,8 @@ impl DatasetStats<'_> {
     }
 
     fn for_short_answers(&self) -> Schedule {
-        let max_held_out = self.count / 4;
-        let trained_on = self.count - max_held_out.min(*HELD_OUT.end());
+        let max_held_out = self.max_held_out();
+        let trained_on = self.trained_on(max_held_out.min(*HELD_OUT.end()));
         let wanted = match self.kind {
             TargetKind::Extract => EXTRACTION_EXAMPLES,
             TargetKind::Calls => TOOL_CALL_EXAMPLES,
@@ -206,6 +219,7 @@ mod tests {
         let stats = DatasetStats {
             kind: &answers,
             count,
+            others: None,
             different_answers,
             question_tokens,
             answer_tokens: 30,
@@ -260,6 +274,7 @@ mod tests {
     const TOOL_CALLS: DatasetStats<'static> = DatasetStats {
         kind: &TargetKind::Calls,
         count: 10_000,
+        others: None,
         different_answers: 10_000,
         question_tokens: 14,
         answer_tokens: 50,
@@ -316,6 +331,7 @@ mod tests {
             let stats = DatasetStats {
                 kind: &TargetKind::Text,
                 count,
+                others: None,
                 different_answers: count,
                 question_tokens: 14,
                 answer_tokens,

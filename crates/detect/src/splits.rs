@@ -35,6 +35,13 @@ pub(crate) enum Split {
 }
 
 impl Split {
+    pub(crate) fn words(self) -> impl Iterator<Item = &'static str> {
+        let own = SPLIT_WORDS
+            .into_iter()
+            .filter(move |(split, _)| *split == self);
+        own.flat_map(|(_, words)| words.split(' '))
+    }
+
     /// Returns the split that a word of the name stands for, as in `a_train`, `devset` or `MyTestData`.
     pub(crate) fn from_name(name: &str) -> Option<Self> {
         let words = name_words(name);
@@ -69,6 +76,24 @@ impl Split {
 /// folder is one dataset as it is, or if nothing in it can be told to be the training data.
 pub(crate) fn training_split(folder: &Path) -> Option<PathBuf> {
     search(folder, MAX_DEPTH).filter(|found| found != folder)
+}
+
+/// Returns the sources that a validation split could have, if `training` is the training split of `folder`.
+pub(crate) fn validation_files(folder: &str, training: &str) -> Vec<String> {
+    let Some(within) = training.strip_prefix(folder) else {
+        return Vec::new();
+    };
+    // The longer word comes first, because it contains the other.
+    let Some(own) = ["training", "train"]
+        .into_iter()
+        .find(|word| within.contains(word))
+    else {
+        return Vec::new();
+    };
+    let sources = Split::Validation
+        .words()
+        .map(|word| format!("{folder}{}", within.replace(own, word)));
+    sources.collect()
 }
 
 fn search(folder: &Path, depth: usize) -> Option<PathBuf> {

@@ -6,7 +6,7 @@ use tina_reply::ThinkBlock;
 use tina_reward::task::TaskName;
 
 use crate::{
-    DetectError, Request, TargetKind,
+    DetectError, Request, TargetKind, TrainingMethod,
     columns::Columns,
     guess::{
         names::Name,
@@ -106,10 +106,11 @@ fn beside_traces(
         .iter()
         .max_by_key(|trace| (trace.name.starts_like(&answer), trace.volume))?;
 
-    let is_for_rl = request.reward.is_some()
+    let is_for_rl = request.given_method() == Some(TrainingMethod::Grpo)
         || request.teacher.is_some()
         || layouts::declared(table).is_some_and(|layout| layout.purpose != Purpose::Target);
     let is_wanted = match request.task {
+        _ if request.solution.is_some() => false,
         Some(task) => task != TaskName::Answer && task != TaskName::Document,
         None => !is_for_rl,
     };
@@ -225,8 +226,8 @@ fn with_worked_solutions(
         && let Some(solution) = solution
     {
         train_on(solution, &mut found);
-    } else if request.teacher.is_some() {
-        // A teacher writes its own reasoning, so the dataset's is no loss.
+    } else if request.teacher.is_some() || request.solution.is_some() {
+        // A teacher or a worked answer brings its own reasoning, so the dataset's is no loss.
     } else if let Some(replies) = replies {
         found.notes.push(unused_note(replies));
     } else if is_bare && found.target.is_none() {

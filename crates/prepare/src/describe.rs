@@ -1,10 +1,18 @@
 //! Tells the user about a run's examples before it starts.
 
-use tina_config::RunConfig;
+use tina_config::{Choices, RunConfig, scheme};
 use tina_data::{Dataset, PromptFrame, ReferenceReport};
 use tina_run::open::overlap::{EvaluatedPrompts, HELD_OUT};
 
 use crate::{Inputs, PrepareError};
+
+/// Says that the model of `source` is being opened, which may take long if it isn't a local one.
+pub fn opening_note(source: &str) -> String {
+    match scheme(source) {
+        Some(_) => format!("opening the model {source} (downloaded first if necessary)"),
+        None => format!("opening the model {source}"),
+    }
+}
 
 /// Tells the user what the run trains on and how it is evaluated. Fails if the rewards can't score
 /// the dataset's reference answers.
@@ -29,38 +37,8 @@ pub fn describe_data(
     }
     if config.sft.source.is_some() && !config.has_sft() {
         note("sft.source isn't used, because sft.steps is 0".to_owned());
-    }
-
-    if let Some(question) = config.eval_reward_question() {
-        note(format!(
-            "evaluations measure the sum of the rewards, and no accuracy unless one of them returns `acc`; {question}"
-        ));
-    }
-
-    let rivals = config.rivals_beside_eval_reward();
-    if !rivals.is_empty() {
-        note(format!(
-            "where eval.reward doesn't apply, a completion counts as correct only if all of {} give it 1; name \
-             the one that checks the answer in eval.reward instead",
-            rivals.join(", ")
-        ));
-    }
-
-    if let Some(name) = config.doubtful_eval_reward()
-        && config.eval_examples() > 0
-    {
-        note(format!(
-            "evaluations count a completion as correct if the reward {name:?} gives it 1; if that \
-             doesn't check the answer, set eval.reward to a reward that does"
-        ));
-    }
-
-    if let Some(name) = config.doubtful_eval_reward()
-        && config.explores()
-    {
-        note(format!(
-            "exploration measures success by the reward {name:?} alone; eval.reward selects another"
-        ));
+    } else if !config.sft.filter.is_empty() && !config.has_sft() {
+        note("sft.filter isn't used, because sft.steps is 0".to_owned());
     }
 
     match ReferenceReport::new(config, data, false).error_message() {
@@ -76,6 +54,49 @@ pub fn describe_data(
         note(format!("skipped: {row}"));
     }
     Ok(())
+}
+
+/// Says what evaluations measure if several rewards could mean that an answer is correct.
+pub(crate) fn rival_notes(config: &RunConfig) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some(question) = config.eval_reward_question() {
+        notes.push(format!(
+            "evaluations measure the sum of the rewards, and no accuracy unless one of them returns `acc`; {question}"
+        ));
+    }
+
+    let rivals = config.rivals_beside_eval_reward();
+    if !rivals.is_empty() {
+        notes.push(format!(
+            "where eval.reward doesn't apply, a completion counts as correct only if all of {} give it 1; name \
+             the one that checks the answer in eval.reward instead",
+            rivals.join(", ")
+        ));
+    }
+    notes
+}
+
+/// Says which reward counts as correctness, unless that is clear or the user has chosen it.
+pub fn describe_eval_reward(config: &RunConfig, choices: &Choices, note: impl Fn(String)) {
+    rival_notes(config).into_iter().for_each(&note);
+    let Some(name) = config.doubtful_eval_reward() else {
+        return;
+    };
+    if choices.contains("eval.reward") {
+        return;
+    }
+
+    if config.eval_examples() > 0 {
+        note(format!(
+            "evaluations count a completion as correct if the reward {name:?} gives it 1; if that \
+             doesn't check the answer, set eval.reward to a reward that does"
+        ));
+    }
+    if config.explores() {
+        note(format!(
+            "exploration measures success by the reward {name:?} alone; eval.reward selects another"
+        ));
+    }
 }
 
 /// Says what pure distillation does with the examples that have no reference answer.

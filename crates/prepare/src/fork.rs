@@ -170,7 +170,11 @@ impl<'a> Parent<'a> {
         let parent_id = self.journal.run_id()?;
         let checkpoint = self.check_replay(inputs, &self.source.checkpoints(&parent_id))?;
 
-        let settings = SettingChange::between(self.config_of(step + 1), config);
+        let before = self.config_of(step + 1);
+        let mut settings = SettingChange::between(before, config);
+        settings.retain(|change| {
+            !(before.follows_length(&change.key) && config.follows_length(&change.key))
+        });
         let mut changes = Vec::from_iter(settings.into_iter().map(Change::Setting));
         let has_other_data = self.journal.dataset_digest()? != inputs.data.digest();
         let mut contents = Vec::new();
@@ -402,7 +406,7 @@ pub(crate) fn refuse_unless_forkable(
     .into())
 }
 
-/// A run that began without a reward may change `sft.steps`, but its trained steps keep their stages.
+/// A run of SFT alone may change `sft.steps`, but its trained steps keep their stages.
 fn check_trained_stages(earlier: &EarlierStart, config: &RunConfig) -> Result<(), JournalError> {
     for step in 1..=earlier.steps_done {
         if let Some(trained) = earlier.settings.config_of(step)

@@ -14,8 +14,8 @@ use tina_results::statistics::mean;
 
 use crate::{
     DownloadScope, EarlierStart, Inputs, Obstacles, PrepareError, SequenceUse, check_sequences,
-    derive::max_tokens_without_dataset, describe_data, fill_unset, given_adapters, model_error,
-    settle_steps, start_warnings,
+    derive::max_tokens_without_dataset, describe::rival_notes, describe_data, fill_unset,
+    given_adapters, model_error, settle_steps, start_warnings,
 };
 
 /// The token counts of a dataset's prompts.
@@ -48,10 +48,11 @@ impl Inspection {
     ) -> Result<Self, PrepareError> {
         let earlier = EarlierStart::default();
         let loaded = Inputs::load(config.clone(), earlier.clone(), DownloadScope::Text, note);
-        let inspection = match obstacles.tolerate(loaded)? {
+        let mut inspection = match obstacles.tolerate(loaded)? {
             Some(inputs) => Self::with_dataset(inputs, obstacles)?,
             None => Self::without_dataset(config.clone(), base.clone(), obstacles)?,
         };
+        inspection.warnings.extend(rival_notes(config));
         obstacles.tolerate(given_adapters::check(config, &base.config, &earlier))?;
         obstacles.tolerate(check_local_weights(config, &base.config))?;
         Ok(inspection)

@@ -50,7 +50,7 @@ pub use tina_model_files::source::DownloadScope;
 pub use self::{
     config_file::{StartFrom, explain_config, load_config, locate_config, resolve_settings},
     derive::{fill_unset, learning_rate, settle_steps},
-    describe::{describe_data, inherited_overlap},
+    describe::{describe_data, describe_eval_reward, inherited_overlap, opening_note},
     devices::{DeviceError, Fallbacks, LocalDevices},
     error::{PrepareError, model_error},
     given_adapters::UnusableAdapter,

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use crate::{
     DownloadScope, EarlierStart, Fallbacks, Inputs, LocalDevices, PrepareError,
     derive::derive_defaults,
+    describe::opening_note,
     end_token::teaches_ending,
     fork::{Fork, Parent, refuse_unless_forkable},
     given_adapters,
@@ -78,10 +79,7 @@ impl StartOptions {
         note: impl Fn(String) + Clone + Send + Sync + 'static,
         shutdown: &mut watch::Receiver<StopRequests>,
     ) -> Result<Inputs, PrepareError> {
-        let source = &self.config.model.source;
-        note(format!(
-            "opening the model {source} (downloaded first if necessary)"
-        ));
+        note(opening_note(&self.config.model.source));
         let load = {
             let (options, earlier, note) = (self.clone(), earlier.clone(), note.clone());
             move || options.load_and_check(&earlier, note)

@@ -5,6 +5,7 @@
 //! - [`failures`] decides whether a missing score is final or due to an outage.
 //! - [`advantage`] calls the user's function that turns a step's rewards into advantages.
 //! - [`readiness`] checks that the rewards can run, before a model is loaded.
+//! - `reference_check` tests the user's rewards on the dataset's own answers.
 //!
 //! A reward that isn't built in comes from one of these:
 //! - [`programs`] manages the user's processes for rewards and environments.
@@ -22,6 +23,7 @@ mod judge;
 pub mod programs;
 pub mod python;
 pub mod readiness;
+mod reference_check;
 pub mod sandbox;
 mod scorer;
 mod test_check;
@@ -32,6 +34,7 @@ pub use self::{
     error::ScoringError,
     judge::{JudgeError, JudgeRequestError},
     programs::{ProgramSnapshot, ProgramWatch},
+    reference_check::{ReferenceCheck, ReferenceCheckError, ReferenceProblem, ReferenceScores},
     scorer::{CompletionToScore, Controls, PromptedCompletion, RecordedGroup, RewardTotal, Scorer},
     test_check::{BrokenTests, TestCheck, TestCheckError, check_tests},
 };

@@ -112,6 +112,11 @@ fn command(args: &Args, request: &Request) -> String {
     let mut options = vec![
         ("--question", request.question.clone()),
         ("--answer", request.answer.clone()),
+        ("--solution", request.solution.clone()),
+        (
+            "--method",
+            request.method.map(|method| method.as_str().to_owned()),
+        ),
         ("--task", request.task.map(|task| task.as_str().to_owned())),
         ("--reward", request.reward.clone()),
     ];
@@ -120,6 +125,7 @@ fn command(args: &Args, request: &Request) -> String {
     let repairs = request.repairs.iter();
     options.extend(repairs.map(|repair| ("--repair", Some(repair.as_str().to_owned()))));
     options.extend([
+        ("--held-out-by", request.held_out_by.clone()),
         ("--encoding", request.encoding.clone()),
         ("--instruction", request.instruction.clone()),
         ("--tools", request.tools.clone()),

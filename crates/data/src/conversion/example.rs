@@ -65,6 +65,8 @@ pub struct Example {
     pub tokens: Option<Vec<u32>>,
     /// The whole row as JSON, if [`RowFormat::keep_row`] is set.
     pub row: Option<Arc<str>>,
+    /// The row's value of `data.held_out_by`, if it has one.
+    pub group: Option<String>,
 }
 
 impl Example {
@@ -132,8 +134,17 @@ pub fn read_example(
         id: name(row, prefix, line),
         reasoning: read_trace(row, format.reasoning_field.as_deref())?.or(example.reasoning),
         row: keeps_row.then(|| format.column_types.kept_row(row).into()),
+        group: group(row, format),
         ..example
     })
+}
+
+fn group(row: &Row, format: &RowFormat) -> Option<String> {
+    let value = field(row, format.group_field.as_ref()?)?;
+    if is_blank(&value) {
+        return None;
+    }
+    Some(text(&value).unwrap_or_else(|| value.to_string()))
 }
 
 /// Reads a question or a conversation, with what the row says about its own training.

@@ -103,10 +103,10 @@ impl Filter {
     }
 
     /// Returns the error for a filter on a field that no row has.
-    pub(crate) fn unknown_field(&self, source: &str, fields: &[String]) -> DataError {
+    pub(crate) fn unknown_field(&self, keys: &str, source: &str, fields: &[String]) -> DataError {
         let (text, field, fields) = (&self.text, &self.field, fields.join(", "));
         DataError::Other(format!(
-            "data.filter: {text:?}: no row of {source} has a field {field:?}; the available fields are {fields}"
+            "{keys}: {text:?}: no row of {source} has a field {field:?}; the available fields are {fields}"
         ))
     }
 }

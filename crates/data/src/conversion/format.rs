@@ -85,6 +85,14 @@ pub struct RowFormat {
     pub comma: CommaStyle,
     /// A row is kept only if it passes all these filters.
     pub filter: Vec<Filter>,
+    /// The config keys that `filter` comes from, unless that is `data.filter` alone.
+    pub filter_keys: Option<&'static str>,
+    /// If there are any of these filters, a row that passes them all is left to the held-out set.
+    pub held_out_filter: Vec<Filter>,
+    /// The field whose value is the [group](crate::Example::group) of a row.
+    pub group_field: Option<String>,
+    /// Whether some row must have `group_field`.
+    pub needs_group_field: bool,
     /// The kind of reference answer that is accepted, such as plain numbers only. Rows with other
     /// answers are skipped.
     pub answers: Answers,
@@ -131,6 +139,10 @@ impl Default for RowFormat {
             answer_template: PromptTemplate::field("answer"),
             comma: CommaStyle::Unknown,
             filter: Vec::new(),
+            filter_keys: None,
+            held_out_filter: Vec::new(),
+            group_field: None,
+            needs_group_field: false,
             answers: Answers::Any,
             keep_row: false,
             column_types: ColumnTypes::default(),
@@ -189,6 +201,8 @@ impl RowFormat {
             .chain(self.answer_fields.iter().map(String::as_str))
             .chain(self.parts.fields().map(String::as_str))
             .chain(self.filter.iter().map(Filter::field))
+            .chain(self.held_out_filter.iter().map(Filter::field))
+            .chain(self.group_field.as_deref())
             .chain(self.reasoning_field.as_deref())
             .chain(self.constraint_field.as_deref())
             .chain(self.signature_from.as_deref())

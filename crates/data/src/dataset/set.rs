@@ -9,6 +9,7 @@
 //! (`preparation`).
 
 pub(crate) mod finder;
+mod groups;
 mod held_out;
 mod measurable;
 pub(crate) mod preparation;

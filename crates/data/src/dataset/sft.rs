@@ -3,6 +3,7 @@
 mod block_layout;
 mod error;
 mod own_delimiters;
+mod reference_replies;
 mod reply_writer;
 mod turns;
 
@@ -24,7 +25,10 @@ use crate::{
     object, rows,
 };
 
-pub use self::reply_writer::{ReplyWriter, reference_message};
+pub use self::{
+    reference_replies::{ReferenceReplies, ReferenceReply},
+    reply_writer::{ReplyWriter, reference_message},
+};
 
 /// A placeholder for finding the assistant's response in a rendered chat template.
 const ANSWER: &str = "@answer@";
@@ -247,14 +251,16 @@ fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, SftTargetError> {
 }
 
 /// Returns the worked solution in a field of the example's row.
-fn solution(prompt: &Prompt, field: &str) -> Result<String, SftTargetError> {
+pub fn worked_solution(prompt: &Prompt, field: &str) -> Option<String> {
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
     let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
-    solution
-        .filter(|text| !text.trim().is_empty())
-        .ok_or_else(|| SftTargetError::NoSolution {
-            field: field.to_owned(),
-        })
+    solution.filter(|text| !text.trim().is_empty())
+}
+
+fn solution(prompt: &Prompt, field: &str) -> Result<String, SftTargetError> {
+    worked_solution(prompt, field).ok_or_else(|| SftTargetError::NoSolution {
+        field: field.to_owned(),
+    })
 }
 
 /// Removes GSM8K markup that the model shouldn't learn. Calculator annotations (`<<48/2=24>>`) are

@@ -1,4 +1,4 @@
-//! The prompts of the SFT steps, if those have a dataset of their own (`sft.source`).
+//! The prompts of the SFT steps, if those have a dataset of their own (`sft.source`, `sft.filter`).
 
 use std::{collections::HashSet, ops::Range};
 
@@ -27,17 +27,32 @@ impl SftPrompts {
         held_out: &[u32],
     ) -> Result<Self, DataError> {
         let mut prompts = source.prompts.clone();
-        if config.data.deduplicate {
+        // The rows of `sft.filter` include the held-out ones themselves, and not only duplicates of them.
+        let shares_data = config.sft.source.is_none();
+        if config.data.deduplicate || shares_data {
             let held_out: HashSet<u64> =
                 held_out.iter().map(|at| near_keys[*at as usize]).collect();
             prompts.retain(|at| !held_out.contains(&near_keys[*at as usize]));
         }
         let report = &mut source.report;
-        report.near_held_out = source.prompts.len() - prompts.len();
+        let lost = source.prompts.len() - prompts.len();
+        if shares_data {
+            report.held_out = lost;
+            // The report of `[data]` has the same notes.
+            report.not_asked.clear();
+            report.warnings.clear();
+        } else {
+            report.near_held_out = lost;
+        }
         report.train = prompts.len();
         if prompts.is_empty() {
+            let key = if shares_data {
+                "sft.filter"
+            } else {
+                "sft.source"
+            };
             return Err(DataError::Other(format!(
-                "sft.source: nothing is left to train on: {}",
+                "{key}: nothing is left to train on: {}",
                 report.losses(config)
             )));
         }

@@ -46,6 +46,8 @@ pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
     check_template("data.prompt_template", &data.prompt_template, reader);
     check_template("data.answer_template", &data.answer_template, reader);
     check_filter("data.filter", &data.filter, reader);
+    check_filter("data.held_out_filter", &data.held_out_filter, reader);
+    check_filter("sft.filter", &config.sft.filter, reader);
 
     for (index, source) in data.sources.iter().enumerate() {
         let section = format!("data.sources.{index}");

@@ -22,7 +22,7 @@ use crate::{
 
 /// The cache format version, which is part of the cache key. Bump it when the conversion from rows
 /// to prompts or the file format changes.
-const VERSION: &str = "tina prompts 18\n";
+const VERSION: &str = "tina prompts 19\n";
 /// Maximum number of cache files. The oldest are deleted first.
 const MAX_CACHE_FILES: usize = 4;
 /// The minimum size of a dataset's files, in bytes, for its tokenized prompts to be cached.

@@ -25,6 +25,9 @@ pub(crate) struct PromptIndex {
     pub(crate) lengths: Vec<u32>,
     /// For each prompt, the hash that it shares with its near-duplicates.
     pub(crate) near_keys: Vec<u64>,
+    /// For each prompt, the hash that it shares with its group. It is empty without `data.held_out_by`.
+    #[serde(default)]
+    pub(crate) group_keys: Vec<u64>,
 }
 
 /// The indices of a source's usable prompts, and its report.

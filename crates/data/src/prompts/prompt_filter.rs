@@ -72,6 +72,7 @@ impl PreparedPrompts {
                 sft,
                 lengths: prompt_filter.lengths,
                 near_keys: prompt_filter.near_keys,
+                group_keys: prompt_filter.group_keys,
             },
         };
         if prepared.index.lengths.len() >= MIN_CACHED_PROMPTS
@@ -128,6 +129,7 @@ struct PromptFilter<'a, 'm> {
     lengths: Vec<u32>,
     packed: PackedPrompts,
     near_keys: Vec<u64>,
+    group_keys: Vec<u64>,
 }
 
 impl<'a, 'm> PromptFilter<'a, 'm> {
@@ -157,6 +159,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             lengths: Vec::new(),
             packed: PackedPrompts::default(),
             near_keys: Vec::new(),
+            group_keys: Vec::new(),
         }
     }
 
@@ -332,6 +335,9 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
                 }
                 prompts.push(self.packed.push(&prompt));
                 self.near_keys.push(near_key);
+                if spec.format.group_field.is_some() {
+                    self.group_keys.push(group_key(example).unwrap_or(near_key));
+                }
             }
         }
         Ok(prompts)
@@ -356,6 +362,12 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         first.is_some_and(|first| first.near == keys.near && first.scored != keys.scored)
             && self.variants.insert((keys.prompt, keys.scored))
     }
+}
+
+fn group_key(example: &Example) -> Option<u64> {
+    let mut hasher = DefaultHasher::new();
+    example.group.as_ref()?.hash(&mut hasher);
+    Some(hasher.finish())
 }
 
 fn warn_if_prompted_for_markers(prompt: &Prompt, report: &mut SourceReport) {

@@ -12,9 +12,9 @@ use crate::{BadRow, GuessedEncoding};
 pub struct DataReport {
     /// The sources to train on, in the config's order.
     pub sources: Vec<SourceReport>,
-    /// The report for `data.held_out_source`, if it is set.
+    /// The report for `data.held_out_source` or `data.held_out_filter`, if either is set.
     pub held_out_source: Option<SourceReport>,
-    /// The report for `sft.source`, if any step trains on it.
+    /// The report for `sft.source` or `sft.filter`, if any step trains on it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sft_source: Option<SourceReport>,
     /// The sorted token lengths of the prompts from the training sources, including prompts that
@@ -54,8 +54,10 @@ pub struct SourceReport {
     pub bad: usize,
     /// The first bad row for each distinct error.
     pub first_bad: Vec<BadRow>,
-    /// Number of rows dropped by `data.filter`.
+    /// Number of rows dropped by a filter.
     pub filtered: usize,
+    /// The config keys of that filter, unless it is `data.filter` alone.
+    pub filter_keys: Option<String>,
     /// Number of rows dropped because their reference answer isn't of the kind that `data.answer`
     /// accepts.
     pub unfit_answer: usize,
@@ -69,6 +71,10 @@ pub struct SourceReport {
     /// Number of rows that differ from a held-out example only in case, spacing or punctuation,
     /// and were dropped for it.
     pub near_held_out: usize,
+    /// Number of rows dropped because they have a held-out example's value of `data.held_out_by`.
+    pub in_held_out_group: usize,
+    /// The number of such values among the held-out examples.
+    pub held_out_groups: usize,
     /// Number of rows dropped because a suite of `eval.suites` has their question.
     pub in_suites: usize,
     /// Number of rows dropped by `data.max_target_tokens`.
@@ -100,6 +106,10 @@ pub fn first_names(names: &[String]) -> String {
 }
 
 impl SourceReport {
+    pub fn filter_keys(&self) -> &str {
+        self.filter_keys.as_deref().unwrap_or("data.filter")
+    }
+
     /// Describes which fields hold the question and the answer. Returns `None` for built-in tasks.
     pub fn fields(&self) -> Option<String> {
         let (question, answer) = (self.question_field.as_ref()?, self.answer_field.as_ref());
@@ -143,9 +153,10 @@ impl SourceReport {
             0 => "longer than the model's context".to_owned(),
             limit => format!("longer than {limit} tokens (raise data.max_prompt_tokens)"),
         };
+        let filtered = format!("left out by {}", self.filter_keys());
         let mut losses = [
             (self.bad, "invalid (data.bad_rows = \"fail\" shows why)"),
-            (self.filtered, "left out by data.filter"),
+            (self.filtered, &*filtered),
             (
                 self.unfit_answer,
                 "left out for their answer by data.answer",
@@ -166,6 +177,10 @@ impl SourceReport {
                 self.near_held_out,
                 "near-duplicates of held-out examples (data.deduplicate = false keeps them)",
             ),
+            (
+                self.in_held_out_group,
+                "in the group of a held-out example (data.held_out_by)",
+            ),
             (self.held_out, "held out (lower data.held_out)"),
         ];
         losses.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
@@ -180,9 +195,11 @@ impl SourceReport {
     /// Returns a count and a description for each reason that rows were dropped.
     fn left_out(reports: &[&Self]) -> Vec<String> {
         let sum = |count: fn(&Self) -> usize| reports.iter().copied().map(count).sum::<usize>();
+        let keys = reports.first().map_or("", |first| first.filter_keys());
+        let filtered = format!("left out by {keys}");
         [
             (sum(|r| r.bad), "bad rows skipped"),
-            (sum(|r| r.filtered), "left out by data.filter"),
+            (sum(|r| r.filtered), &*filtered),
             (sum(|r| r.unfit_answer), "left out for their answer"),
             (
                 sum(|r| r.in_held_out),
@@ -204,6 +221,10 @@ impl SourceReport {
             (
                 sum(|r| r.near_held_out),
                 "left out as near-duplicates of held-out examples",
+            ),
+            (
+                sum(|r| r.in_held_out_group),
+                "left out as part of a held-out group",
             ),
             (sum(|r| r.in_suites), "left out as part of eval.suites"),
             (sum(|r| r.over_limit), "left out by data.limit"),
@@ -242,6 +263,9 @@ impl DataReport {
         let mut summary = self.counts();
         if let Some(sft) = &self.sft_source {
             summary += &format!("\n{} examples for SFT, from {sft}", sft.train);
+            if sft.held_out > 0 {
+                summary += &format!(", {} held out", sft.held_out);
+            }
         }
         if let Some(own) = &self.held_out_source
             && own.held_out < own.rows
@@ -267,9 +291,14 @@ impl DataReport {
         let train: usize = sources.iter().map(|report| report.train).sum();
         let all = sources.iter().copied().chain(&self.held_out_source);
         let held_out: usize = all.map(|report| report.held_out).sum();
+        let groups = match sources.iter().map(|report| report.held_out_groups).sum() {
+            0_usize => String::new(),
+            1 => " from one group".to_owned(),
+            count => format!(" from {count} groups"),
+        };
         let mut words = vec![
             format!("{train} examples to train on"),
-            format!("{held_out} held out"),
+            format!("{held_out} held out{groups}"),
         ];
         words.extend(SourceReport::left_out(&sources));
         words.join(", ")

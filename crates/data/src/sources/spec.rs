@@ -49,21 +49,11 @@ impl Sources {
         let train = named.map(|own| {
             let spec = SourceSpec::new(config, options, &own)?;
             let prefix = data.source.is_none().then(|| spec.source.name().to_owned());
-            Ok(SourceSpec { prefix, ..spec })
+            SourceSpec { prefix, ..spec }.without_held_out_rows(config)
         });
-        let held_out = match &data.held_out_source {
-            Some(source) => {
-                let mut spec = SourceSpec::new(config, options, &default_source_section(source))?;
-                spec.format.filter.clear();
-                spec.format.is_held_out = true;
-                spec.limit = 0;
-                Some(spec)
-            }
-            None => None,
-        };
         Ok(Self {
             train: train.collect::<Result<_, DataError>>()?,
-            held_out,
+            held_out: SourceSpec::for_held_out(config, options)?,
             sft: SourceSpec::for_sft(config, options)?,
         })
     }
@@ -74,30 +64,75 @@ impl Sources {
 }
 
 impl SourceSpec {
-    /// Returns the settings of `sft.source`, if any step trains on it.
+    /// Leaves out the rows of `data.source` that `data.held_out_filter` selects. Deduplication would
+    /// drop them too, but it may be off.
+    fn without_held_out_rows(mut self, config: &RunConfig) -> Result<Self, DataError> {
+        let data = &config.data;
+        if data.held_out_source.is_none() {
+            self.format.held_out_filter = parse_filter(&data.held_out_filter)?;
+        }
+        if !self.format.held_out_filter.is_empty() && self.format.filter.is_empty() {
+            self.format.filter_keys = Some("data.held_out_filter");
+        }
+        Ok(self)
+    }
+
+    fn for_held_out(
+        config: &RunConfig,
+        options: &'static ReaderOptions,
+    ) -> Result<Option<Self>, DataError> {
+        let Some(source) = config.held_out_source() else {
+            return Ok(None);
+        };
+        let mut spec = Self::new(config, options, &default_source_section(source))?;
+        spec.format.filter = parse_filter(&config.data.held_out_filter)?;
+        spec.format.filter_keys = Some("data.held_out_filter");
+        spec.format.is_held_out = true;
+        spec.limit = 0;
+        Ok(Some(spec))
+    }
+
+    /// Returns the settings of the SFT steps, if there are any and they have examples of their own.
     fn for_sft(
         config: &RunConfig,
         options: &'static ReaderOptions,
     ) -> Result<Option<Self>, DataError> {
         let sft = &config.sft;
-        let Some(source) = &sft.source else {
+        let Some(source) = config.sft_source() else {
             return Ok(None);
         };
         if !config.has_sft() {
             return Ok(None);
         }
-        let own = SourceSection {
+        let mut own = SourceSection {
             question_field: sft.question_field.clone(),
             answer_field: sft.answer_field.clone(),
             reasoning_field: sft.reasoning_field.clone(),
             // The template of `[data]` would refer to other fields than the one that is named here.
             answer_template: sft.answer_field.as_ref().map(|_| "{answer}".to_owned()),
-            filter: Some(Vec::new()),
+            filter: Some(sft.filter.clone()),
             answer: Some(Answers::Any),
             limit: Some(0),
             ..default_source_section(source)
         };
+        let shares_data = sft.source.is_none();
+        if shares_data {
+            own.filter = Some([&config.data.filter[..], &sft.filter].concat());
+            own.answer = None;
+        }
+
         let mut spec = Self::new(config, options, &own)?;
+        if shares_data {
+            spec = spec.without_held_out_rows(config)?;
+        }
+        let has_both_filters = shares_data && !config.data.filter.is_empty();
+        spec.format.filter_keys = Some(if has_both_filters {
+            "data.filter or sft.filter"
+        } else {
+            "sft.filter"
+        });
+        // Another dataset may have nothing to do with the groups of `[data]`.
+        spec.format.needs_group_field = false;
         // No reward scores these examples, so they need an answer only as their target.
         spec.format.rewards.clear();
         spec.format.needs_answer = has_answers_as_targets(config);
@@ -114,7 +149,6 @@ impl SourceSpec {
         let data = &config.data;
         let template = or(&own.prompt_template, &data.prompt_template);
         let answer_template = or(&own.answer_template, &data.answer_template);
-        let filter = or(&own.filter, &data.filter).iter();
         let context_fields = own.context_fields.as_ref().or(data.context_fields.as_ref());
         let system = own.system_prompt.as_ref().or(data.system_prompt.as_ref());
         let source: Source = own.source.parse()?;
@@ -160,9 +194,9 @@ impl SourceSpec {
                     .map_err(|error| DataError::invalid("data.prompt_template", error))?,
                 answer_template: PromptTemplate::parse(answer_template)
                     .map_err(|error| DataError::invalid("data.answer_template", error))?,
-                filter: filter
-                    .map(|text| Filter::parse(text))
-                    .collect::<Result<_, _>>()?,
+                filter: parse_filter(or(&own.filter, &data.filter))?,
+                group_field: data.held_out_by.clone(),
+                needs_group_field: true,
                 answers: *or(&own.answer, &data.answer),
                 keep_row: needs_rows(config),
                 is_task: config.has_environment(),
@@ -176,6 +210,10 @@ impl SourceSpec {
             limit: *or(&own.limit, &data.limit),
         })
     }
+}
+
+fn parse_filter(conditions: &[String]) -> Result<Vec<Filter>, DataError> {
+    conditions.iter().map(|text| Filter::parse(text)).collect()
 }
 
 /// Whether anything reads an example's row after its prompt has been rendered.
@@ -238,6 +276,7 @@ pub(crate) fn read_for_evaluation(
 ) -> Result<Vec<Example>, DataError> {
     let mut spec = SourceSpec::new(config, options, &default_source_section(source))?;
     spec.format.filter.clear();
+    spec.format.group_field = None;
     spec.format.is_held_out = true;
     // Even pure distillation can't measure a row without an answer.
     spec.format.needs_answer |= config.is_pure_distillation() && config.eval_verifier().is_some();
@@ -251,7 +290,7 @@ pub(crate) fn or<'a, T>(own: &'a Option<T>, data: &'a T) -> &'a T {
 
 /// Returns whether SFT or a `[data]` option needs reference answers.
 fn needs_answers(config: &RunConfig) -> bool {
-    has_answers_as_targets(config) && config.sft.source.is_none()
+    has_answers_as_targets(config) && config.sft_source().is_none()
         || config.data.answer != Answers::Any
         || config.data.balance_labels
 }

@@ -20,6 +20,7 @@ use crate::{
         choices::{is_letter, shows_choices},
         example::read_example,
         merge::merge,
+        row_reward::keeps,
         target,
     },
     error::list_bad_rows,
@@ -113,6 +114,7 @@ fn stream_rows(
         format: &format,
         report: SourceReport {
             source: source.to_string(),
+            filter_keys: format.filter_keys.map(str::to_owned),
             ..SourceReport::default()
         },
     };
@@ -206,7 +208,12 @@ fn check_named_fields(
         .map(|name| (name, "signature_from"));
     let traces = format.reasoning_field.iter();
     let traces = traces.map(|name| (name, "reasoning_field"));
+    let groups = format
+        .group_field
+        .iter()
+        .take(usize::from(format.needs_group_field));
     let mut named = questions
+        .chain(groups.map(|name| (name, "held_out_by")))
         .chain(traces)
         .chain(tests)
         .chain(contexts)
@@ -280,7 +287,9 @@ impl RowReader<'_> {
         }
         let mut filters = self.format.filter.iter().zip(&self.filter_fields);
         match filters.find(|(_, there)| !there.load(Ordering::Relaxed)) {
-            Some((filter, _)) => Err(filter.unknown_field(&report.source, &fields.names)),
+            Some((filter, _)) => {
+                Err(filter.unknown_field(report.filter_keys(), &report.source, &fields.names))
+            }
             None => Ok(report),
         }
     }
@@ -383,7 +392,10 @@ impl RowReader<'_> {
         {
             lacks_answer_field.store(false, Ordering::Relaxed);
         }
-        self.format.filter.iter().all(|filter| filter.keeps(row))
+
+        let held_out = &self.format.held_out_filter;
+        let is_held_out = !held_out.is_empty() && keeps(held_out, row);
+        keeps(&self.format.filter, row) && !is_held_out
     }
 }
 

@@ -19,7 +19,7 @@ impl Draft {
         let kind = &self.target.kind;
         let uses_verifier =
             !kind.task().has_own_metrics() && !kind.is_for_checker() && *kind != TargetKind::Calls;
-        if !uses_verifier || !accepts_most_copies(examples) {
+        if !uses_verifier || self.has_given_reward || !accepts_most_copies(examples) {
             return;
         }
 
@@ -29,7 +29,8 @@ impl Draft {
             kind,
             TargetKind::Words | TargetKind::Extract | TargetKind::Label(_)
         );
-        let note = if is_literal && self.sft.is_some() && request.task.is_none() {
+        let learns_references = self.sft.is_some() && self.columns.solution.is_none();
+        let note = if is_literal && learns_references && request.task.is_none() {
             self.rewards = Rewards::exact_match();
             format!("reward: exact match, because {PROBLEM}")
         } else {

@@ -76,6 +76,7 @@ impl Draft {
 
     fn drop_evaluation(&mut self, table: &Table, own: &mut Distillation) {
         self.held_out = 0;
+        self.validation = None;
         own.notes.push(
             "nothing is held out or evaluated, because no column is known to have reference answers; \
              --answer names one, and --reward a function that needs none"

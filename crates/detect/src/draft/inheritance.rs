@@ -238,13 +238,19 @@ impl Draft {
         let is_same = |source: &String| is_same_file(source, &request.source);
         if !data.source.as_ref().is_some_and(is_same)
             || data.held_out == 0
+            || request.held_out_by.is_some()
             || self.rewards.count() == 0
         {
             return;
         }
 
         self.held_out = data.held_out;
-        own.data_keys += &changed_keys(config, "data", &["held_out_source"]);
+        self.validation = None;
+        own.data_keys += &changed_keys(
+            config,
+            "data",
+            &["held_out_source", "held_out_filter", "held_out_by"],
+        );
         let _ = writeln!(own.data_keys, "held_out_seed = {}", config.held_out_seed());
         own.notes
             .push(format!("the held-out examples are drawn as in {name}"));

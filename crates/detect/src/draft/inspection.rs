@@ -1,6 +1,6 @@
 //! Reads all examples of a dataset, and checks the guesses about its columns against them.
 
-use tina_data::{ProgressCallback, RowFormat};
+use tina_data::{BadRow, Filter, ProgressCallback, RowFormat};
 use tina_model_files::TextModel;
 use tina_reward::task::{Description, TaskName};
 
@@ -11,12 +11,21 @@ use crate::{
     layouts::REASONING_GYM,
     prompts::{self, PromptFormat},
     schedule::DatasetStats,
+    solutions,
     survey::Survey,
+    validation::ValidationSplit,
 };
+
+/// A smaller validation split gives way to a sample of the training rows, because a few lucky answers would
+/// select the best adapter and end the run.
+const MIN_VALIDATION_EXAMPLES: usize = 20;
 
 /// A dataset's examples, and what they ask of the model.
 pub(super) struct Inspection {
     pub(super) survey: Survey,
+    /// The rows that have a worked answer, with that as their target.
+    pub(super) solutions: Option<Survey>,
+    pub(super) validation: Option<ValidationSplit>,
     pub(super) target: Target,
     pub(super) task: TaskName,
     pub(super) prompt_format: PromptFormat,
@@ -69,7 +78,15 @@ impl Inspection {
             let message = "function calling needs a chat template, and the model has none; use its instruction-tuned version";
             return Err(DetectError::Other(message.to_owned()));
         }
+        let mut validation = None;
+        if request.held_out_by.is_none()
+            && (survey.read.report.filtered > 0 || found.folder.is_some())
+        {
+            validation = ValidationSplit::find(found, &format)?;
+        }
         Ok(Self {
+            solutions: read_solutions(found, &format, &survey, room, note)?,
+            validation,
             task: task.unwrap_or(target.kind.task()),
             prompt_format,
             own_instruction: OwnInstruction::find(examples),
@@ -78,6 +95,38 @@ impl Inspection {
             target,
             subject,
         })
+    }
+
+    /// Returns the examples that SFT would train on.
+    pub(super) fn for_sft(&self) -> &Survey {
+        self.solutions.as_ref().unwrap_or(&self.survey)
+    }
+
+    /// Returns the value of `sft.filter`.
+    pub(super) fn sft_filter(&self, found: &Located) -> Vec<String> {
+        let has_all = self.for_sft().read.report.filtered == self.survey.read.report.filtered;
+        match &found.columns.solution {
+            Some(column) if !has_all => solutions::filter(column),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Drops a validation split that is too small, and says where the held-out examples come from.
+    pub(super) fn settle_validation(&mut self, found: &mut Located) {
+        let notes = &mut found.columns.notes;
+        let needed = MIN_VALIDATION_EXAMPLES.min(self.survey.distinct / 4);
+        if let Some(small) = self.validation.take_if(|split| split.count < needed) {
+            notes.push(format!(
+                "the validation split ({}) has fewer than {needed} examples, so training rows are held out instead",
+                small.description
+            ));
+        }
+        if let Some(split) = &self.validation {
+            notes.push(format!(
+                "the held-out examples are from the validation split ({})",
+                split.description
+            ));
+        }
     }
 
     /// Fails if a guess would leave out most of the rows.
@@ -149,19 +198,29 @@ impl Inspection {
         if let [guess] = &self.survey.read.report.guessed_encodings[..] {
             columns.notes.push(format!("the text is {guess}"));
         }
+        if let Some(column) = &columns.solution {
+            columns.notes.push(format!(
+                "SFT trains on the worked answers in {column:?}, which {} of {} examples have (--solution selects another column)",
+                self.for_sft().distinct,
+                self.survey.distinct
+            ));
+        }
         if self.own_instruction != OwnInstruction::None && found.request.instruction.is_none() {
             columns.notes.push(
                 "the prompts already say how to answer, so no instruction is added".to_owned(),
             );
         }
-        let may_use_sft = found.request.task.is_none() && found.request.teacher.is_none();
+        let may_use_sft = found.request.task.is_none()
+            && found.request.teacher.is_none()
+            && found.request.method.is_none();
         if self.target.kind == TargetKind::Reasoning && may_use_sft {
             columns.notes.push(
                 "for GRPO on the final results instead of SFT on the worked answers: --task answer"
                     .to_owned(),
             );
         }
-        if columns.layout == Some("verl") && !self.target.kind.is_for_checker() {
+        let has_own_reward = found.request.reward.is_some();
+        if columns.layout == Some("verl") && !self.target.kind.is_for_checker() && !has_own_reward {
             columns.notes.push(
                 "Tina's verifier scores the answers; to use your own compute_score: --reward FILE"
                     .to_owned(),
@@ -183,15 +242,19 @@ impl Inspection {
                 .first()
                 .map(ToString::to_string)
         };
+        let in_validation = self
+            .validation
+            .as_ref()
+            .and_then(|split| split.bad_row.clone());
         let with_answers = first(&self.survey);
         if with_answers.is_none() || found.request.teacher.is_none() {
-            return Ok(with_answers);
+            return Ok(with_answers.or(in_validation));
         }
         let format = RowFormat {
             needs_answer: self.target.kind == TargetKind::Calls,
             ..row_format(found, &self.prompt_format, self.task)?
         };
-        Ok(first(&Survey::read(&found.source, &format, room, &|_| {})?))
+        Ok(first(&Survey::read(&found.source, &format, room, &|_| {})?).or(in_validation))
     }
 
     /// Returns the encoding of the files that aren't Unicode, if they all have the same one.
@@ -212,8 +275,9 @@ impl Inspection {
             return given.clone();
         }
         // An instruction would only be added to the last message of a conversation, or after the
-        // start of the model's turn.
+        // start of the model's turn. One for the reference answers would contradict the worked ones.
         if self.has_earlier_replies
+            || self.solutions.is_some()
             || self.prompt_format == PromptFormat::Rendered
             || self.own_instruction != OwnInstruction::None
         {
@@ -236,17 +300,77 @@ impl Inspection {
     }
 
     pub(super) fn stats(&self, model: &TextModel) -> Result<DatasetStats<'_>, DetectError> {
-        let examples = &self.survey.read.examples;
-        let [question_tokens, answer_tokens] = examples::mean_lengths(examples, model)?;
+        let survey = self.for_sft();
+        let [question_tokens, answer_tokens] =
+            examples::mean_lengths(&survey.read.examples, model)?;
+        // Rows without a worked answer can be held out too.
+        let is_partial = survey.distinct < self.survey.distinct;
+        let from_all_rows = is_partial.then_some(self.survey.distinct / 4);
         Ok(DatasetStats {
-            kind: &self.target.kind,
-            count: self.survey.distinct,
-            different_answers: self.survey.different_answers,
+            kind: match self.solutions {
+                Some(_) => &TargetKind::Text,
+                None => &self.target.kind,
+            },
+            count: survey.distinct,
+            others: self
+                .validation
+                .as_ref()
+                .map(|split| split.count)
+                .or(from_all_rows),
+            different_answers: survey.different_answers,
             question_tokens,
             answer_tokens,
             is_small_model: model.config.is_small(),
         })
     }
+}
+
+/// Reads the rows of `format` that have a worked answer, if a column has those.
+fn read_solutions(
+    found: &Located,
+    format: &RowFormat,
+    all_rows: &Survey,
+    room: usize,
+    note: &ProgressCallback<'_>,
+) -> Result<Option<Survey>, DetectError> {
+    let Some(column) = &found.columns.solution else {
+        return Ok(None);
+    };
+    let mut format = RowFormat {
+        answer_field: column.clone(),
+        answer_fields: Vec::new(),
+        task: None,
+        needs_answer: true,
+        filter_keys: Some("--solution"),
+        ..format.clone()
+    };
+    for condition in solutions::filter(column) {
+        format.filter.push(Filter::parse(&condition)?);
+    }
+
+    let survey = Survey::read(&found.source, &format, room, note)?;
+    // A run can't skip a row that only SFT can't use.
+    let mut bad_rows = survey.read.report.first_bad.iter();
+    let known = &all_rows.read.report;
+    let is_new = |row: &&BadRow| {
+        known
+            .first_bad
+            .iter()
+            .all(|other| other.message != row.message)
+    };
+    if known.bad < survey.read.report.bad
+        && let Some(row) = bad_rows.find(is_new)
+    {
+        return Err(DetectError::Other(format!(
+            "{row}; a row without a worked answer must have nothing at all in {column:?}"
+        )));
+    }
+    if survey.distinct == 0 {
+        return Err(DetectError::Other(format!(
+            "--solution: no training row has a worked answer in {column:?}; name another column, or use --method grpo"
+        )));
+    }
+    Ok(Some(survey))
 }
 
 /// Returns the target if the flags, the layout or a sample of rows determine it.

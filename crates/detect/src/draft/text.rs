@@ -15,6 +15,8 @@ use crate::{
 /// The number of evaluations without improvement after which early stopping ends a run. A smaller
 /// value would stop the run before learning rate decay pays off.
 const PATIENCE: usize = 5;
+/// The number of evaluations during RL steps that follow SFT, among which the best adapter is chosen.
+const RL_EVALUATIONS: u64 = 5;
 /// The number of prompts per RL step for datasets with short answers.
 const SHORT_ANSWER_PROMPTS: usize = 16;
 /// In the runs of `bench/results/ablations.md`, this rank was faster than the default and about as
@@ -34,7 +36,7 @@ impl Draft {
              [data]\n{}\n{}{}\
              {}{}",
             text(&self.name),
-            (self.sft.as_ref()).map_or(self.rl_steps, |schedule| schedule.steps as u64),
+            self.sft_steps() + self.rl_steps,
             text(&self.model),
             Self::dtype(),
             self.data(),
@@ -163,8 +165,26 @@ impl Draft {
         if let Some(distillation) = &self.distillation {
             data += &distillation.data_keys;
         }
-        data += "# Number of examples that are reserved for evaluation and never trained on.\n";
-        data + &format!("held_out = {}\n", self.held_out)
+        data + &self.held_out_keys()
+    }
+
+    fn held_out_keys(&self) -> String {
+        let mut keys = String::new();
+        if let Some(split) = &self.validation {
+            keys += "# The dataset's own validation split.\n";
+            if let Some(source) = &split.source {
+                keys += &format!("held_out_source = {}\n", text(source));
+            }
+            if !split.filter.is_empty() {
+                keys += &format!("held_out_filter = {}\n", Value::from(split.filter.clone()));
+            }
+        }
+        if let Some(column) = &self.held_out_by {
+            keys += "# Rows with the same value in this column are never both held out and trained on.\n";
+            keys += &format!("held_out_by = {}\n", text(column));
+        }
+        keys += "# Number of examples that are reserved for evaluation and never trained on.\n";
+        keys + &format!("held_out = {}\n", self.held_out)
     }
 
     /// Renders the sections for SFT, which is used if the answers need no reasoning.
@@ -177,12 +197,17 @@ impl Draft {
             every if self.task == TaskName::Document => format!(
                 "[eval]\n# A text has no single correct continuation, so only the held-out loss is measured.\nexamples = 0\nevery = {every}\n\n"
             ),
+            // Early stopping would mistake the noise of RL for its end.
+            every if self.rl_steps > 0 => format!(
+                "[eval]\nevery = {}\n\n",
+                self.rl_steps.div_ceil(RL_EVALUATIONS).max(every as u64)
+            ),
             0 => String::new(),
             every => format!(
                 "[eval]\nevery = {every}\n# Early stopping: end at 100 % held-out accuracy, or after this many evaluations without improvement.\npatience = {PATIENCE}\n\n"
             ),
         };
-        let mut more = String::new();
+        let mut more = self.solution_keys();
         let warmup_steps = schedule.warmup_steps;
         if warmup_steps > 0 {
             more += &format!("# Steps of learning-rate warm-up.\nwarmup_steps = {warmup_steps}\n");
@@ -195,10 +220,23 @@ impl Draft {
         let learner = self.sft_learner(schedule.recipe);
         format!(
             "[algorithm]\nprompts_per_step = {prompts}\n\n{learner}\
-             [sft]\n# Steps of supervised fine-tuning on the reference answers. Any further run.steps use RL (GRPO).\n\
+             [sft]\n# Steps of supervised fine-tuning. Any further run.steps use RL (GRPO).\n\
              steps = {steps}\n# The learning rate decays to this fraction of its peak, which improves final accuracy.\n\
              min_lr_ratio = 0.02\n{more}\n{every}"
         )
+    }
+
+    fn solution_keys(&self) -> String {
+        let mut keys = String::new();
+        if let Some(column) = &self.columns.solution {
+            keys += "# SFT trains on the worked answers in this column, instead of the reference answers.\n";
+            keys += &format!("solution_field = {}\n", text(column));
+        }
+        if !self.sft_filter.is_empty() {
+            keys += "# SFT has only the rows with a worked answer, and RL has all.\n";
+            keys += &format!("filter = {}\n", Value::from(self.sft_filter.clone()));
+        }
+        keys
     }
 
     /// Renders the adapter and the optimizer of an SFT run.
@@ -246,6 +284,9 @@ impl Draft {
         }
         if let Some(max_tokens) = self.limits.max_tokens {
             sampling += match self.target.kind {
+                _ if self.columns.solution.is_some() => {
+                    "# Enough for the longest worked answer, and a third more.\n"
+                }
                 TargetKind::Number | TargetKind::MostlyNumber => {
                     "# Enough for a short calculation. Small models rarely finish a long one correctly.\n"
                 }

@@ -49,12 +49,10 @@ pub fn from_resumed(
     let mut table: Table = from_config(config).parse().unwrap_or_default();
     retain_keys(&mut table, |path| !derived.iter().any(|key| key == path));
 
-    // A derived reward doesn't make an SFT run one with RL steps, so the number of its steps may change.
-    let has_own_reward = choices.contains("reward.0.kind") || config.has_environment();
+    // The rewards of a run without RL steps only evaluate it, so the number of its steps may change.
     let keeps_stages =
         previous.sft.steps == config.sft.steps || (previous.is_sft_only() && config.is_sft_only());
-    if !has_own_reward
-        && keeps_stages
+    if keeps_stages
         && let Some(steps) = value_at(&stored, "sft.steps")
         && let Some(Value::Table(sft)) = table.get_mut("sft")
     {

@@ -34,7 +34,7 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
     findings.push(host::sandbox().await);
     let (devices, is_usable) = check_devices(args, backend, &mut findings).await?;
 
-    eprintln!("opening the model {source} (downloaded first if necessary)");
+    eprintln!("{}", tina_prepare::opening_note(source));
     let opening = model.clone();
     let text = match threads::run_blocking(move || tina_model::open(&opening)).await? {
         Ok(opened) => opened.text,

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use tina_config::RunConfig;
 
-use super::{measurable::Measurable, separation::Overlap};
+use super::{groups::Groups, measurable::Measurable, separation::Overlap};
 use crate::{
     DataError, DataReport, SourceReport, dataset::epochs::order_by,
     prompts::prepared::SourcePrompts,
@@ -15,6 +15,7 @@ pub(super) struct Candidates<'a> {
     pub(super) config: &'a RunConfig,
     pub(super) measurable: Measurable<'a>,
     pub(super) overlap: &'a Overlap<'a>,
+    pub(super) groups: Option<Groups<'a>>,
 }
 
 impl Candidates<'_> {
@@ -26,14 +27,19 @@ impl Candidates<'_> {
     ) -> Result<Vec<u32>, DataError> {
         self.measurable.restrict_source(&mut source.prompts)?;
         if source.prompts.is_empty() && self.config.data.held_out > 0 {
+            let key = match self.config.data.held_out_source {
+                Some(_) => "data.held_out_source",
+                None => "data.held_out_filter",
+            };
             return Err(DataError::Other(format!(
-                "data.held_out_source: the dataset has no usable examples ({})",
+                "{key}: the dataset has no usable examples ({})",
                 source.report.losses(self.config)
             )));
         }
 
         let wanted = self.config.data.held_out.min(source.prompts.len());
-        let held_out = self.sample(&source.prompts, wanted, &mut source.report)?;
+        let candidates = self.in_random_order(&source.prompts);
+        let held_out = first_of(candidates, wanted, &mut source.report)?;
         source.report.held_out = held_out.len();
         report.held_out_source = Some(source.report);
         Ok(held_out)
@@ -51,7 +57,11 @@ impl Candidates<'_> {
             return Err(all_held_out(self.config, pools, report));
         }
         all.retain(|prompt| self.measurable.contains(*prompt));
-        let held_out = self.sample(&all, wanted, &mut report.sources[0])?;
+        let mut candidates = self.in_random_order(&all);
+        if let Some(groups) = self.groups {
+            groups.keep_whole(&mut candidates, wanted, &all, self.config.held_out_seed());
+        }
+        let held_out = first_of(candidates, wanted, &mut report.sources[0])?;
 
         let drawn: HashSet<&u32> = held_out.iter().collect();
         for (pool, report) in pools.iter_mut().zip(&mut report.sources) {
@@ -62,35 +72,42 @@ impl Candidates<'_> {
         Ok(held_out)
     }
 
-    /// The order doesn't depend on what has been trained on, so a fork holds out what its parent did.
-    fn sample(
-        &self,
-        prompts: &[u32],
-        wanted: usize,
-        report: &mut SourceReport,
-    ) -> Result<Vec<u32>, DataError> {
+    /// Leaves out what has been trained on. The order doesn't depend on that, so a fork holds out what
+    /// its parent did.
+    fn in_random_order(&self, prompts: &[u32]) -> Vec<u32> {
         let order = order_by("held out", self.config.held_out_seed(), 0, prompts.len());
         let shuffled = order.into_iter().map(|at| prompts[at]);
-        let untrained = shuffled.filter(|prompt| !self.overlap.was_trained(*prompt));
-        let chosen = Vec::from_iter(untrained.take(wanted));
-
-        if chosen.is_empty() && wanted > 0 {
-            return Err(DataError::Other(
-                "no example can be held out, because the adapter that the run starts from has been \
-                 trained on all of them; set data.held_out_source to a dataset with other examples, or \
-                 data.held_out = 0 to train without evaluations"
-                    .to_owned(),
-            ));
+        let (trained, mut untrained): (Vec<u32>, Vec<u32>) =
+            shuffled.partition(|prompt| self.overlap.was_trained(*prompt));
+        if let Some(groups) = self.groups {
+            groups.remove(&groups.of_prompts(trained), &mut untrained);
         }
-        if chosen.len() < wanted {
-            report.warnings.push(format!(
-                "{} examples are held out instead of {wanted}, because the adapter that the run starts \
-                 from has been trained on the others",
-                chosen.len()
-            ));
-        }
-        Ok(chosen)
+        untrained
     }
+}
+
+fn first_of(
+    mut candidates: Vec<u32>,
+    wanted: usize,
+    report: &mut SourceReport,
+) -> Result<Vec<u32>, DataError> {
+    candidates.truncate(wanted);
+    if candidates.is_empty() && wanted > 0 {
+        return Err(DataError::Other(
+            "no example can be held out, because the adapter that the run starts from has been \
+             trained on all of them; set data.held_out_source to a dataset with other examples, or \
+             data.held_out = 0 to train without evaluations"
+                .to_owned(),
+        ));
+    }
+    if candidates.len() < wanted {
+        report.warnings.push(format!(
+            "{} examples are held out instead of {wanted}, because the adapter that the run starts \
+             from has been trained on the others",
+            candidates.len()
+        ));
+    }
+    Ok(candidates)
 }
 
 /// Returns the error for a dataset that has no more examples than `data.held_out`.

@@ -97,6 +97,7 @@ fn settings(config: &RunConfig) -> Result<BTreeMap<String, Value>, DataError> {
         ("sft.question_field", json!(sft.question_field)),
         ("sft.answer_field", json!(sft.answer_field)),
         ("sft.reasoning_field", json!(sft.reasoning_field)),
+        ("sft.filter", json!(sft.filter)),
         ("sft.all_turns", json!(sft.all_turns)),
         ("sampling.tool_schemas", json!(config.sampling.tool_schemas)),
         ("reward.tool_call", json!(config.has_tool_call_reward())),

@@ -8,13 +8,19 @@ use std::{
 use tina_config::RunConfig;
 use tina_reward::task::TaskName;
 
-use super::{Dataset, held_out::Candidates, measurable::Measurable, separation::Overlap};
+use super::{
+    Dataset, groups::Groups, held_out::Candidates, measurable::Measurable, separation::Overlap,
+};
 use crate::{
     DataError, DataReport, PromptFrame, Separation, SourceReport,
     dataset::{
         batch_sizes::BatchSizes, epochs::order_by, mixture::Mixture, sft_source::SftPrompts,
     },
-    prompts::{near_duplicates, packed::PackedPrompts, prepared::PreparedPrompts},
+    prompts::{
+        near_duplicates,
+        packed::PackedPrompts,
+        prepared::{PreparedPrompts, SourcePrompts},
+    },
     sources::spec::{SourceSpec, distinct_names},
 };
 
@@ -27,7 +33,7 @@ impl Dataset {
         separation: &Separation,
         frame: PromptFrame,
     ) -> Result<Self, DataError> {
-        let PreparedPrompts { packed, index } = prepared;
+        let PreparedPrompts { packed, mut index } = prepared;
         let unsplit = Arc::new(index.clone());
         let mut report = DataReport {
             prompt_tokens: index.lengths,
@@ -44,16 +50,27 @@ impl Dataset {
         check_usable(config, specs, &pools, &report)?;
         let near_keys = &index.near_keys;
         let overlap = Overlap::find(config, separation, &frame, &packed, near_keys);
+        let groups = Groups::new(&index.group_keys);
         let candidates = Candidates {
             config,
             measurable: Measurable::new(config, &packed),
             overlap: &overlap,
+            groups,
         };
         let held_out = match index.held_out {
             Some(source) => candidates.take_from_source(source, &mut report)?,
             None => candidates.take_from_pools(&mut pools, &mut report)?,
         };
 
+        if let Some(groups) = groups {
+            remove_groups(
+                groups,
+                &held_out,
+                &mut pools,
+                &mut report.sources,
+                index.sft.as_mut(),
+            );
+        }
         if separation.drops_near_duplicates(config) {
             near_duplicates::remove(near_keys, &held_out, &mut pools, &mut report.sources);
         }
@@ -89,6 +106,24 @@ impl Dataset {
             batch_sizes: BatchSizes::constant(config.algorithm.prompts_per_step.into()),
             ..Self::default()
         })
+    }
+}
+
+/// Removes the groups of the held-out prompts from all that is trained on, and counts what that costs.
+fn remove_groups(
+    groups: Groups<'_>,
+    held_out: &[u32],
+    pools: &mut [Vec<u32>],
+    reports: &mut [SourceReport],
+    sft: Option<&mut SourcePrompts>,
+) {
+    let held_out = groups.of_prompts(held_out.iter().copied());
+    reports[0].held_out_groups = held_out.len();
+    for (pool, report) in pools.iter_mut().zip(reports) {
+        report.in_held_out_group = groups.remove(&held_out, pool);
+    }
+    if let Some(sft) = sft {
+        sft.report.in_held_out_group = groups.remove(&held_out, &mut sft.prompts);
     }
 }
 

@@ -134,6 +134,7 @@ impl ExamplesFile {
             .chain(&index.sft);
         let mut indices = sources.flat_map(|source| &source.prompts);
         if index.near_keys.len() != is_stored.len()
+            || ![0, is_stored.len()].contains(&index.group_keys.len())
             || indices.any(|at| *at as usize >= is_stored.len())
         {
             return Err(io::Error::other("examples are missing"));
