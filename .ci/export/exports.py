@@ -10,8 +10,10 @@ import os
 import statistics
 import subprocess
 import sys
+from pathlib import Path
 
 import gguf
+import k_quants
 import torch
 import xllamacpp
 from peft import PeftModel
@@ -95,7 +97,7 @@ def check_torch(name, model, tokenizer, bound, export=None):
     apart(name, log_probs(sequences, export), theirs, bound)
 
 
-def check_llama(name, bound, same_answers=True, summary=max):
+def check_llama(name, bound, same_answers=True, summary=max, export=None):
     """A GGUF file in llama.cpp: greedy answers through its own chat template, and log-probs of their tokens."""
     params = xllamacpp.CommonParams()
     params.model.path = f"{OUT}/{name}"
@@ -114,12 +116,13 @@ def check_llama(name, bound, same_answers=True, summary=max):
         found = said["choices"][0]["logprobs"]["content"]
         sequences.append(prompt + [token["id"] for token in found])
         theirs.append([token["logprob"] for token in found])
-    ours = [own[-len(their) :] for own, their in zip(log_probs(sequences), theirs, strict=True)]
+    ours = [own[-len(their) :] for own, their in zip(log_probs(sequences, export), theirs, strict=True)]
     apart(name, ours, theirs, bound, summary)
 
 
 ANSWERS = {question: tina("sample", f"{RUN}@latest", "--max-tokens", "24", question).strip() for question in QUESTIONS}
 TOKENIZER = AutoTokenizer.from_pretrained(f"{OUT}/folder")
+ADAPTER_TOKENIZER = AutoTokenizer.from_pretrained(f"{OUT}/adapter")
 
 
 def load(name):
@@ -129,9 +132,13 @@ def load(name):
 check_rounding()
 check_torch("transformers, merged in f32", load("exact"), TOKENIZER, 1e-3)
 check_torch("transformers, merged in f16", load("folder"), TOKENIZER, 1e-3, export="folder")
-check_torch("PEFT", PeftModel.from_pretrained(load("base"), f"{OUT}/adapter"), TOKENIZER, 1e-3)
+check_torch("PEFT", PeftModel.from_pretrained(load("base"), f"{OUT}/adapter"), ADAPTER_TOKENIZER, 1e-3)
 check_llama("exact.gguf", 1e-1)
 check_llama("model.gguf", 1e-1)
 # Where two digits are about as likely, rounding to 8 bits may change which is said. With such weights llama.cpp
 # rounds the activations too, which moves a single token's log-prob by tenths, so this run is judged by the mean.
 check_llama("small.gguf", 5e-2, same_answers=False, summary=statistics.mean)
+# K-quants move log-probs further, so llama.cpp is compared with Tina's own reading of the same file.
+for kind in k_quants.KINDS:
+    k_quants.compare("the run", Path(OUT, "exact.gguf"), Path(OUT, f"{kind}.gguf"), kind)
+    check_llama(f"{kind}.gguf", 5e-2, same_answers=False, summary=statistics.mean, export=f"{kind}.gguf")

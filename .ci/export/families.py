@@ -2,7 +2,7 @@
 
     families.py TOKENIZER    # a folder with tokenizer.json and tokenizer_config.json
 
-TINA names the program.
+TINA names the program, and llama-quantize must be on the path.
 """
 
 import json
@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections.abc import Mapping
 
+import k_quants
 import torch
 import xllamacpp
 from peft import LoraConfig, PeftModel, get_peft_model
@@ -273,6 +274,10 @@ def check(family: str, folder: pathlib.Path, tokenizer: pathlib.Path) -> None:
             logits = exported(tokens).logits.log_softmax(-1)[0, 59:-1]
         expected = [row[token].item() for row, (token, _) in zip(logits, answer, strict=True)]
         apart(f"{family}, llama.cpp", [logprob for _, logprob in answer], expected, 5e-2)
+        for kind in k_quants.KINDS:
+            quantized = folder / f"{kind}.gguf"
+            tina(*export[:4], "--dtype", kind, "--out", str(quantized))
+            k_quants.compare(family, file, quantized, kind)
 
 
 def learns(family: str, folder: pathlib.Path) -> None:

@@ -70,6 +70,8 @@ fn a_run_is_exported_and_a_new_run_starts_from_the_export() {
     assert_eq!(fs::read_dir(bench.path("out")).unwrap().count(), 0);
 
     export(&["adapter", "--format", "peft"]).unwrap();
+    let tokenizer = |name: &str| fs::read(bench.path(name).join("tokenizer.json")).unwrap();
+    assert!(tokenizer("adapter") == tokenizer("model"));
     // Load the exported adapter with a base model that has no chat template.
     fs::create_dir(bench.path("base")).unwrap();
     for name in ["config.json", "model.safetensors", "tokenizer.json"] {
@@ -169,9 +171,11 @@ fn an_export_carries_the_prompt_and_the_sampling_parameters_of_its_run() {
         [&json!(false), &json!(1.0), &Value::Null]
     );
     assert!(read("merged/tokenizer_config.json").contains("be brief"));
+    assert!(read("adapter/tokenizer_config.json").contains("be brief"));
     let card = read("adapter/README.md");
     for words in [
         "adapter/chat_template.jinja",
+        "AutoTokenizer.from_pretrained(\"adapter\")",
         "repetition_penalty=1.0",
         "--max-lora-rank 8",
     ] {
@@ -376,4 +380,55 @@ fn an_rslora_adapter_is_exported_with_its_scale_as_plain_lora() {
 
     let next = [&settings[..], &["--set=lora.init_from=adapter"]].concat();
     bench.up("next", &next).finish().summary();
+}
+
+#[test]
+fn a_card_has_only_the_settings_that_its_adapter_was_trained_with() {
+    let bench = Bench::new();
+    let first = [
+        "--set=run.steps=2",
+        "--set=run.keep_every=1",
+        "--set=sft.steps=1",
+        "--set=sampling.max_tokens=16",
+        "--set=algorithm.prompts_per_step=3",
+        "--set=algorithm.completions_per_prompt=2",
+        "--set=reward=[{kind='regex', pattern='a'}, {kind='length'}]",
+    ];
+    bench.up("first", &first).finish().summary();
+    let changes = [
+        "--from=runs/first@2",
+        "--set=run.steps=3",
+        "--set=algorithm.completions_per_prompt=3",
+    ];
+    let fork = [&first[..], &changes].concat();
+    bench.up("fork", &fork).finish().summary();
+    let card = |step: u64| {
+        run(
+            &bench,
+            &format!("export fork@{step} --out {step} --format peft"),
+        )
+        .unwrap();
+        fs::read_to_string(bench.path(&format!("{step}/README.md"))).unwrap()
+    };
+
+    let sft = card(1);
+    for words in ["prompts_per_step = 3", "| evaluated with | regex |"] {
+        assert!(sft.contains(words), "{words}: {sft}");
+    }
+    for words in [
+        "completions_per_prompt",
+        "| rewards",
+        "sampling.temperature",
+    ] {
+        assert!(!sft.contains(words), "{words}: {sft}");
+    }
+
+    let inherited = card(2);
+    for words in ["completions_per_prompt = 2", "| rewards | regex, length |"] {
+        assert!(inherited.contains(words), "{words}: {inherited}");
+    }
+    for words in ["completions_per_prompt = 3", "Earlier settings"] {
+        assert!(!inherited.contains(words), "{words}: {inherited}");
+    }
+    assert!(card(3).contains("up to step 2: algorithm.completions_per_prompt = 2"));
 }

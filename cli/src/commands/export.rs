@@ -21,7 +21,7 @@ use crate::{
 enum ExportFormat {
     /// The whole model, with the adapter merged into its weights
     Merged,
-    /// Only the adapter, in PEFT's format
+    /// Only the adapter, in PEFT's format, with the tokenizer
     Peft,
 }
 
@@ -47,9 +47,9 @@ pub(crate) struct Args {
     /// Export the whole model or only the adapter
     #[arg(long, value_enum, default_value = "merged")]
     format: ExportFormat,
-    /// Data type of the weight matrices; q8_0 quantization only for GGUF [default: that of the base
+    /// Data type of the weight matrices; the quantized types only for GGUF [default: that of the base
     /// model, or f16 if it is quantized]
-    #[arg(long, value_name = "f32|f16|bf16|q8_0")]
+    #[arg(long, value_name = "f32|f16|bf16|q8_0|q6_k|q4_k_m")]
     dtype: Option<ExportDtype>,
     /// Pass a chat's earlier turns to a model that was trained on single questions with an instruction
     #[arg(long)]

@@ -2,6 +2,7 @@
 //! steps and evaluations.
 
 mod conditions;
+mod stage;
 mod usage;
 
 use tina_config::{OMITTED, RunConfig, is_public_value, public_command, public_location};
@@ -16,9 +17,10 @@ use tina_results::{
     unscored::is_unscored_eval,
     words,
 };
-use tina_reward::task::TaskName;
+use tina_reward::{Reward, task::TaskName};
 use tina_run::journal::JournalReader;
 
+pub(crate) use self::stage::AdapterStage;
 use crate::{ExportError, prompt::ExportPrompt, report::MergedWeights};
 
 /// The name and the value of a row of the card's table.
@@ -59,7 +61,9 @@ impl Method {
 }
 
 pub(crate) struct ModelCard<'a> {
+    /// The config that the run last started with.
     pub(crate) config: &'a RunConfig,
+    pub(crate) trained: AdapterStage,
     /// The run's journal (the database of its steps and evaluations), or `None` if the file is
     /// missing.
     pub(crate) journal: Option<&'a JournalReader>,
@@ -80,6 +84,8 @@ pub(crate) struct ModelCard<'a> {
     pub(crate) prompt: &'a ExportPrompt,
     /// Whether the card's code sends a held-out example instead of a placeholder.
     pub(crate) quotes_example: bool,
+    /// An adapter has no tokenizer if its base model is unavailable.
+    pub(crate) has_tokenizer: bool,
     /// Whether the export has a chat template that carries the prompt.
     pub(crate) has_template: bool,
     /// The sampling parameters of the run's evaluations.
@@ -128,11 +134,9 @@ impl ModelCard<'_> {
     }
 
     fn method(&self) -> Method {
-        let step = self.step.filter(|step| *step > 0);
-        let step = step.unwrap_or(self.config.run.steps);
-        if !self.config.has_sft() {
+        if !self.trained.config.has_sft() {
             Method::Grpo
-        } else if step > 0 && self.config.stage(step).is_supervised() {
+        } else if self.trained.stage.is_supervised() {
             Method::Sft
         } else {
             Method::SftThenGrpo
@@ -166,6 +170,14 @@ impl ModelCard<'_> {
                 trained.as_str()
             ));
         }
+        if let Some(merged) = self.merged
+            && merged.dtype.is_quantized()
+        {
+            sentences.push(format!(
+                "The results were measured before quantizing to {}, which changes some answers.",
+                merged.dtype
+            ));
+        }
         Ok(sentences)
     }
 
@@ -175,8 +187,8 @@ impl ModelCard<'_> {
         };
         let step = self.step.unwrap_or(0);
         let warnings = conditions::warnings(self.config, journal, step, caveats)?;
-        let earlier = conditions::earlier_settings(self.config, journal)?;
-        Ok(warnings + &conditions::settings(self.config) + &earlier)
+        let earlier = conditions::earlier_settings(&self.trained, journal, self.step)?;
+        Ok(warnings + &conditions::settings(&self.trained) + &earlier)
     }
 
     /// Whether the config comes from a training run. For an adapter exported without a run, the
@@ -195,7 +207,8 @@ impl ModelCard<'_> {
 
     /// Describes the distillation teacher, or returns an empty string if there was none.
     fn teacher(&self) -> String {
-        let (config, teacher) = (self.config, &self.config.teacher);
+        let config = &self.trained.config;
+        let teacher = &config.teacher;
         if !config.has_teacher() {
             return String::new();
         }
@@ -255,36 +268,18 @@ impl ModelCard<'_> {
     /// Returns the rows of the model card's table. Rows with an empty value are not shown.
     fn rows(&self, caveats: &[String]) -> Result<Vec<Row>, ExportError> {
         let config = self.config;
-        let sources = config.data.sources.iter().map(|source| &source.source);
-        let sft = config.sft.source.iter().take(usize::from(config.has_sft()));
-        let sources = sft.chain(&config.data.source).chain(sources);
-        let sources: Vec<String> = sources.map(|source| without_directory(source)).collect();
-        let rewards = config.reward.iter();
-        let rewards = rewards.map(|reward| match reward.weight {
-            1.0 => reward.name.clone(),
-            weight => format!("{} (weight {weight})", reward.name),
-        });
-
+        let task = config.data.task.map_or("", TaskName::as_str);
         let mut rows = vec![
             ("base model", without_directory(&config.model.source)),
-            ("dataset", sources.join(", ")),
-            (
-                "task",
-                config.data.task.map_or("", TaskName::as_str).to_owned(),
-            ),
-            ("rewards", rewards.collect::<Vec<_>>().join(", ")),
+            ("dataset", self.datasets()),
+            ("task", task.to_owned()),
             ("environment", self.environment()),
-            ("teacher", self.teacher()),
-            (
-                "advantage function",
-                self.config
-                    .algorithm
-                    .advantage_path
-                    .as_deref()
-                    .map(without_directory)
-                    .unwrap_or_default(),
-            ),
         ];
+        if self.trained.stage.is_rl() {
+            rows.extend(self.rl_rows());
+        } else {
+            rows.push(("evaluated with", self.evaluation_reward()));
+        }
         if let Some(journal) = self.journal {
             rows.extend(self.result_rows(journal, caveats)?);
         }
@@ -300,6 +295,42 @@ impl ModelCard<'_> {
             rows.push(("rounding", merged.measurement().unwrap_or_default()));
         }
         Ok(rows)
+    }
+
+    fn datasets(&self) -> String {
+        let config = &self.trained.config;
+        let mut sources = Vec::new();
+        if config.has_sft() {
+            sources.extend(&config.sft.source);
+        }
+        if sources.is_empty() || self.trained.stage.is_rl() {
+            sources.extend(&config.data.source);
+            sources.extend(config.data.sources.iter().map(|source| &source.source));
+        }
+        let names = sources.into_iter().map(|source| without_directory(source));
+        Vec::from_iter(names).join(", ")
+    }
+
+    /// Returns the rows that say what RL has optimized.
+    fn rl_rows(&self) -> [Row; 3] {
+        let config = &self.trained.config;
+        let function = config.algorithm.advantage_path.as_deref();
+        [
+            ("rewards", describe_rewards(&config.reward)),
+            ("teacher", self.teacher()),
+            (
+                "advantage function",
+                function.map(without_directory).unwrap_or_default(),
+            ),
+        ]
+    }
+
+    /// Without one reward that means correctness, evaluations measure the weighted sum.
+    fn evaluation_reward(&self) -> String {
+        match self.config.eval_reward() {
+            Some(reward) => reward.name.clone(),
+            None => describe_rewards(&self.config.reward),
+        }
     }
 
     /// Returns the rows with the run's evaluations and its cost.
@@ -401,6 +432,14 @@ fn evaluation_rows(names: [&'static str; 3], evals: &[EvalRecord], step: Option<
     rows
 }
 
+fn describe_rewards(rewards: &[Reward]) -> String {
+    let described = rewards.iter().map(|reward| match reward.weight {
+        1.0 => reward.name.clone(),
+        weight => format!("{} (weight {weight})", reward.name),
+    });
+    Vec::from_iter(described).join(", ")
+}
+
 fn without_directory(source: &str) -> String {
     public_location(source).to_owned()
 }
@@ -420,6 +459,8 @@ mod tests {
         let card = ModelCard {
             needs_new_ollama: false,
             config: &config,
+            trained: AdapterStage::new(&config, None, Some(3)).unwrap(),
+            has_tokenizer: true,
             journal: None,
             step: Some(3),
             is_on_other_model: false,

@@ -28,7 +28,7 @@ use tina_model::{ADAPTER_CONFIG, ExportDtype};
 use tina_run::{journal::JournalReader, open::Run};
 
 use self::{
-    card::{ExportKind, ModelCard},
+    card::{AdapterStage, ExportKind, ModelCard},
     source::{ExportSource, Written, evaluation_sampling},
     target::ExportTarget,
 };
@@ -157,9 +157,12 @@ fn write_card(
         .as_ref()
         .map(|model| &model.stop_token_ids[..]);
 
+    let config = source.described_config();
+    let journal = source.evaluated_run(written).and_then(Run::journal);
     let card = ModelCard {
-        config: &source.described_config(),
-        journal: source.evaluated_run(written).and_then(Run::journal),
+        config: &config,
+        trained: AdapterStage::new(&config, journal, source.step)?,
+        journal,
         step: source.step,
         is_on_other_model: written.is_on_other_model,
         overlap: written.overlap.clone(),
@@ -170,6 +173,7 @@ fn write_card(
         name: target.name(),
         prompt: &written.prompt,
         quotes_example: options.quote_example,
+        has_tokenizer: written.model.is_some(),
         has_template: source.config.data.chat && written.model.is_some(),
         sampling: evaluation_sampling(&source.config, stop_ids.unwrap_or_default()),
         has_sampling_defaults: source.has_evaluations(),

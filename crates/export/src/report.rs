@@ -37,7 +37,7 @@ impl MergedWeights {
     pub fn measurement(self) -> Option<String> {
         let Retention { kept, noise } = self.retention?;
         // Strong noise dominates the projection, which then isn't a meaningful fraction.
-        if self.is_lossy() && !(0.0..=1.0).contains(&kept) {
+        if self.is_lossy() && !(0.0..=1.1).contains(&kept) {
             return Some(format!(
                 "the adapter's update is drowned in rounding noise of {noise:.1} times its norm"
             ));

@@ -9,8 +9,8 @@ use serde_json::Value;
 use tina_config::RunConfig;
 use tina_data::{ProgressCallback, PromptFrame, PromptRenderer};
 use tina_model::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, CHAT_TEMPLATE, Export, LoraConfig, ModelSource,
-    SamplingDefaults, TextModel,
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, Export, LoraConfig, ModelSource,
+    SamplingDefaults, TextModel, write_adapter_tokenizer,
 };
 use tina_run::{
     folder::ADAPTERS,
@@ -229,7 +229,7 @@ impl<'a> ExportSource<'a> {
         Ok(self.config.sft.all_turns && choices.contains("sft.all_turns"))
     }
 
-    /// Copies the adapter, and writes the chat template beside it if the base model is available.
+    /// Copies the adapter, and writes the tokenizer beside it if the base model is available.
     pub(crate) fn write_adapter(
         &self,
         folder: &Path,
@@ -253,7 +253,7 @@ impl<'a> ExportSource<'a> {
             Ok(model) => Some(model),
             Err(error) => {
                 (self.note)(format!(
-                    "warning: the adapter is exported without its chat template: {error}"
+                    "warning: the adapter is exported without its chat template and tokenizer: {error}"
                 ));
                 None
             }
@@ -262,11 +262,8 @@ impl<'a> ExportSource<'a> {
         let overlap = self.overlap(model.as_ref())?;
         if let Some(model) = &mut model {
             prompt.install(model)?;
-            if self.config.data.chat
-                && let Some(chat) = &model.chat
-            {
-                fs::write(target.staging_path(CHAT_TEMPLATE), chat.text())?;
-            }
+            let source = self.config.model.source.parse()?;
+            write_adapter_tokenizer(&target.staging_path(""), &source, model)?;
         }
         Ok(Written {
             prompt,

@@ -15,8 +15,9 @@ use tina_run::provenance::PROVENANCE_FILE;
 use crate::ExportError;
 
 /// The files that only some exports have, and that programs read whenever they exist.
-const OPTIONAL_FILES: [&str; 6] = [
+const OPTIONAL_FILES: [&str; 7] = [
     "generation_config.json",
+    "tokenizer.json",
     "tokenizer_config.json",
     CHAT_TEMPLATE,
     "model.safetensors",

@@ -10,7 +10,7 @@ use crate::{
     config::{ModelConfig, read_json},
     error::{ModelError, Result},
     source::{
-        ModelLocation, TextModel, read_text,
+        DownloadScope, ModelLocation, ModelSource, TextModel, locate, read_text,
         tokenizer_files::{TEXT_TOKENS, TOKENIZER_CONFIG, special_tokens},
     },
     stored_as::rounded,
@@ -21,6 +21,8 @@ pub use crate::source::tokenizer_files::TEMPLATE;
 
 const CONFIG: &str = "config.json";
 const GENERATION_CONFIG: &str = "generation_config.json";
+const TOKENIZER: &str = "tokenizer.json";
+const GENERIC_TOKENIZER: &str = "PreTrainedTokenizerFast";
 
 /// Writes all files of a model. The tokenizer's files are copied if the model came from a folder.
 pub fn write(
@@ -30,16 +32,13 @@ pub fn write(
     weights: &dyn Weights,
     dtype: DType,
 ) -> Result<()> {
+    write_tokenizer(folder, place, text)?;
+
     // A multimodal model is exported without its vision encoder.
     let shape = text.config.for_text();
     let mut config = match place {
         ModelLocation::Folder(source) => {
-            for name in ["tokenizer.json", TOKENIZER_CONFIG, GENERATION_CONFIG] {
-                if source.join(name).exists() {
-                    save(folder, name, &read_text(&source.join(name))?)?;
-                }
-            }
-            add_special_tokens(folder, text)?;
+            copy_if_there(source, folder, GENERATION_CONFIG)?;
             if shape != text.config {
                 new_config(&shape, text)?
             } else if let Some(extended) = extended_config(source, &shape)? {
@@ -50,9 +49,6 @@ pub fn write(
             }
         }
         ModelLocation::Gguf(_) => {
-            save(folder, "tokenizer.json", &text.tokenizer.to_json()?)?;
-            let tokenizer = pretty(&text.tokenizer_config().into());
-            save(folder, TOKENIZER_CONFIG, &tokenizer)?;
             let mut generation = special_token_ids(text);
             generation.insert("eos_token_id".to_owned(), json!(text.stop_token_ids));
             let generation = pretty(&generation.into());
@@ -74,6 +70,43 @@ pub fn write(
         generation.insert("eos_token_id".to_owned(), json!(text.stop_token_ids));
         save(folder, GENERATION_CONFIG, &pretty(&generation.into()))?;
     }
+    write_weights(folder, &shape, weights, dtype)
+}
+
+/// Writes the tokenizer of the base model `source` into an adapter's folder, with the chat template
+/// of `text`.
+pub fn write_adapter_tokenizer(
+    folder: &Path,
+    source: &ModelSource,
+    text: &TextModel,
+) -> Result<()> {
+    write_tokenizer(folder, &locate(source, DownloadScope::Text)?, text)?;
+
+    // transformers corrects a missing or wrong class from the model's `config.json`, which an adapter
+    // lacks. The generic class uses `tokenizer.json` as it is.
+    let mut tokenizer = read_object(folder, TOKENIZER_CONFIG)?;
+    tokenizer.remove("auto_map");
+    tokenizer.insert("tokenizer_class".to_owned(), json!(GENERIC_TOKENIZER));
+    let inputs = json!(["input_ids", "attention_mask"]);
+    tokenizer.insert("model_input_names".to_owned(), inputs);
+    save(folder, TOKENIZER_CONFIG, &pretty(&tokenizer.into()))?;
+    raise_tokenizer_limit(folder, text.config.max_positions)
+}
+
+fn write_tokenizer(folder: &Path, place: &ModelLocation, text: &TextModel) -> Result<()> {
+    match place {
+        ModelLocation::Folder(source) => {
+            copy_if_there(source, folder, TOKENIZER)?;
+            copy_if_there(source, folder, TOKENIZER_CONFIG)?;
+            add_special_tokens(folder, text)?;
+        }
+        ModelLocation::Gguf(_) => {
+            save(folder, TOKENIZER, &text.tokenizer.to_json()?)?;
+            let tokenizer = pretty(&text.tokenizer_config().into());
+            save(folder, TOKENIZER_CONFIG, &tokenizer)?;
+        }
+    }
+
     if let Some(chat) = &text.chat {
         save(folder, TEMPLATE, chat.text())?;
         // Some programs prefer the template in this file, so the base model's must not stay there.
@@ -83,7 +116,15 @@ pub fn write(
             save(folder, TOKENIZER_CONFIG, &pretty(&tokenizer.into()))?;
         }
     }
-    write_weights(folder, &shape, weights, dtype)
+    Ok(())
+}
+
+fn copy_if_there(source: &Path, folder: &Path, name: &str) -> Result<()> {
+    let file = source.join(name);
+    if file.exists() {
+        save(folder, name, &read_text(&file)?)?;
+    }
+    Ok(())
 }
 
 pub fn read_config(folder: &Path) -> Result<Map<String, Value>> {
@@ -229,7 +270,7 @@ impl TextModel {
         let tokens = self.special_tokens.iter();
         let tokens = tokens.map(|(name, token)| (name.clone(), json!(token)));
         let own = [
-            ("tokenizer_class", json!("PreTrainedTokenizerFast")),
+            ("tokenizer_class", json!(GENERIC_TOKENIZER)),
             ("model_max_length", json!(self.config.max_positions)),
             ("clean_up_tokenization_spaces", json!(false)),
         ];

@@ -19,26 +19,53 @@ pub enum ExportDtype {
     F16,
     /// bfloat16, with 8 significant bits and the range of f32.
     Bf16,
-    /// 8-bit quantization with one scale per 32 weights (8.5 bits per weight). Only GGUF supports
-    /// it.
+    /// 8-bit quantization with one scale per 32 weights (8.5 bits per weight).
     Q8_0,
+    /// llama.cpp's 6-bit K-quant (6.6 bits per weight).
+    Q6K,
+    /// llama.cpp's mix of its 4-bit K-quant (4.5 bits per weight), and Q6_K for sensitive matrices.
+    Q4KM,
 }
 
 impl ExportDtype {
-    const NAMED: [(Self, &str); 4] = [
+    const NAMED: [(Self, &str); 6] = [
         (Self::F32, "f32"),
         (Self::F16, "f16"),
         (Self::Bf16, "bf16"),
         (Self::Q8_0, "q8_0"),
+        (Self::Q6K, "q6_k"),
+        (Self::Q4KM, "q4_k_m"),
     ];
 
-    pub fn ggml(self) -> GgmlDType {
-        match self {
+    /// Only a GGUF file can have a quantized type.
+    pub fn is_quantized(self) -> bool {
+        matches!(self, Self::Q8_0 | Self::Q6K | Self::Q4KM)
+    }
+
+    /// Returns the type of most matrices whose rows have `inner` weights.
+    pub fn ggml(self, inner: usize) -> GgmlDType {
+        let wanted = match self {
             Self::F32 => GgmlDType::F32,
             Self::F16 => GgmlDType::F16,
             Self::Bf16 => GgmlDType::BF16,
             Self::Q8_0 => GgmlDType::Q8_0,
-        }
+            Self::Q6K => GgmlDType::Q6K,
+            Self::Q4KM => GgmlDType::Q4K,
+        };
+        type_for_row(wanted, inner)
+    }
+}
+
+/// A row must fill whole blocks, which have 256 weights in a K-quant and 32 in the other quantized types.
+/// If it doesn't, this returns the more precise type that llama.cpp falls back to.
+pub(crate) fn type_for_row(wanted: GgmlDType, inner: usize) -> GgmlDType {
+    if inner.is_multiple_of(wanted.block_size()) {
+        return wanted;
+    }
+    match wanted {
+        GgmlDType::Q4K => type_for_row(GgmlDType::Q5_0, inner),
+        GgmlDType::Q6K => type_for_row(GgmlDType::Q8_0, inner),
+        _ => GgmlDType::F16,
     }
 }
 
@@ -64,7 +91,8 @@ impl FromStr for ExportDtype {
         if let Some((stored, _)) = Self::NAMED.into_iter().find(|(_, own)| *own == name) {
             return Ok(stored);
         }
-        let mut message = format!("type {text:?}; supported types: f32, f16, bf16, q8_0");
+        let supported = Self::NAMED.map(|(_, name)| name).join(", ");
+        let mut message = format!("type {text:?}; supported types: {supported}");
         if name.starts_with('q') || name.starts_with("iq") {
             message += &format!(
                 ". For other quantizations use llama.cpp: export to model.gguf, then run \
@@ -108,14 +136,15 @@ mod tests {
     fn types_are_known_by_the_names_that_people_write() {
         for (text, stored) in [
             ("Q8_0", ExportDtype::Q8_0),
+            ("Q4_K_M", ExportDtype::Q4KM),
             ("fp16", ExportDtype::F16),
             ("bfloat16", ExportDtype::Bf16),
         ] {
             assert_eq!(text.parse::<ExportDtype>().unwrap(), stored);
         }
-        let error = "q4_k_m".parse::<ExportDtype>().unwrap_err().to_string();
+        let error = "q5_k_m".parse::<ExportDtype>().unwrap_err().to_string();
         assert!(
-            error.contains("llama-quantize model.gguf model-q4_k_m.gguf q4_k_m"),
+            error.contains("llama-quantize model.gguf model-q5_k_m.gguf q5_k_m"),
             "{error}"
         );
     }

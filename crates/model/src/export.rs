@@ -102,8 +102,8 @@ impl Export {
         }
     }
 
-    /// Writes a GGUF file. If the model came from a GGUF file, its metadata and all tensors without
-    /// an adapter stay as they are.
+    /// Writes a GGUF file. If the model came from a GGUF file, its metadata stays as it is. So do the
+    /// tensors without an adapter, unless the export quantizes them to fewer bits.
     ///
     /// # Errors
     /// Fails if the file can't be written, or GGUF doesn't support a feature of the model.
@@ -135,9 +135,9 @@ impl Export {
     /// the update.
     pub fn faithful_dtype(&self) -> Result<Option<ExportDtype>> {
         let candidates: &[ExportDtype] = match self.stored {
-            ExportDtype::Q8_0 | ExportDtype::Bf16 => &[ExportDtype::F16, ExportDtype::F32],
-            ExportDtype::F16 => &[ExportDtype::F32],
             ExportDtype::F32 => &[],
+            ExportDtype::F16 => &[ExportDtype::F32],
+            _ => &[ExportDtype::F16, ExportDtype::F32],
         };
         for &candidate in candidates {
             let dtype = float_dtype(candidate)?;
@@ -164,9 +164,12 @@ fn float_dtype(stored: ExportDtype) -> Result<DType> {
         ExportDtype::F32 => Ok(DType::F32),
         ExportDtype::F16 => Ok(DType::F16),
         ExportDtype::Bf16 => Ok(DType::BF16),
-        ExportDtype::Q8_0 => Err(ModelError::Unsupported(
-            "q8_0 is a GGUF-only quantization; use f16, bf16 or f32 to export a folder".into(),
-        )),
+        ExportDtype::Q8_0 | ExportDtype::Q6K | ExportDtype::Q4KM => {
+            Err(ModelError::Unsupported(format!(
+                "{stored} is a GGUF-only quantization; export to a file that ends in .gguf, or use f16, bf16 or \
+                 f32 for a folder"
+            )))
+        }
     }
 }
 

@@ -96,7 +96,7 @@ pub use tina_model_files::{
         SharedKv, SlidingWindow, stop_token_ids,
     },
     gguf::quantize_blocks,
-    hf_folder::TEMPLATE as CHAT_TEMPLATE,
+    hf_folder::{TEMPLATE as CHAT_TEMPLATE, write_adapter_tokenizer},
     open, open_text, open_text_in_dialect,
     source::{SavedTemplate, file_digest, model_files},
     tensors::with_slices,

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use candle_core::Tensor;
+use candle_core::{Tensor, quantized::GgmlDType};
 
 use crate::{
     adapter::{Adapter, LoraPair},
     kernels::{
-        blocks::BLOCK,
         lora_update::add_update,
         rounding::{Grid, round_stochastically},
         scatter::mix,
@@ -70,16 +69,14 @@ impl<'a> Merged<'a> {
 
     /// Returns the grid to which a merged matrix is rounded stochastically, if it needs that.
     fn grid(&self, name: &str, shape: &[usize]) -> Option<Grid> {
-        match (self.stored, shape) {
-            (ExportDtype::F32, _) => None,
-            (ExportDtype::F16, _) => Some(Grid::F16),
-            (ExportDtype::Bf16, _) => Some(Grid::Bf16),
-            // The GGUF writer stores rows that aren't whole blocks in f16.
-            (ExportDtype::Q8_0, [_, inner]) if !inner.is_multiple_of(BLOCK) => Some(Grid::F16),
-            (ExportDtype::Q8_0, _) if self.weights.is_quantised(name) => Some(Grid::Q8_0),
+        match self.stored.ggml(*shape.last()?) {
+            GgmlDType::F16 => Some(Grid::F16),
+            GgmlDType::BF16 => Some(Grid::Bf16),
+            GgmlDType::Q8_0 if self.weights.is_quantised(name) => Some(Grid::Q8_0),
             // Unquantized weights lie anywhere between two levels, so the writer's rounding to nearest
-            // already keeps the update on average, with half the variance.
-            (ExportDtype::Q8_0, _) => None,
+            // already keeps the update on average, with half the variance. K-quants have no fixed grid,
+            // because their scales are fitted to the weights.
+            _ => None,
         }
     }
 }

@@ -30,8 +30,19 @@ fn config(family: &str) -> Value {
 
 /// Writes a model with random weights of `dtype` to a folder.
 pub(super) fn write_model(folder: &Path, family: &str, dtype: DType) {
+    write_model_of(folder, &config(family), dtype);
+}
+
+/// Writes a Llama whose MLP has whole blocks of a K-quant, and whose other rows need a fallback.
+pub(super) fn write_wide_model(folder: &Path) {
+    let mut config = config("llama");
+    config["intermediate_size"] = 256.into();
+    write_model_of(folder, &config, DType::F32);
+}
+
+fn write_model_of(folder: &Path, config: &Value, dtype: DType) {
     std::fs::create_dir_all(folder).unwrap();
-    let json = config(family).to_string();
+    let json = config.to_string();
     let letters = ('a'..='z').chain('0'..='9').map(String::from);
     let tokens = ["<s>", "<e>", "<|im_end|>"].map(str::to_owned).into_iter();
     let tokens = tokens.chain(letters).chain(["Ġ", "ab"].map(str::to_owned));
@@ -107,7 +118,7 @@ fn bound(stored: ExportDtype) -> f32 {
     2f32.powi(match stored {
         ExportDtype::F32 => -19,
         ExportDtype::F16 => -9,
-        ExportDtype::Bf16 | ExportDtype::Q8_0 => -6,
+        _ => -6,
     })
 }
 

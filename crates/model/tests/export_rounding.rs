@@ -3,15 +3,18 @@
 
 use std::{fs, path::Path};
 
-use candle_core::{DType, Tensor};
+use candle_core::{
+    DType, Tensor,
+    quantized::{GgmlDType, gguf_file::Content},
+};
 use serde_json::Value;
 use tina_model::{
     ADAPTER_CONFIG, AdapterFolder, Export,
-    ExportDtype::{self, Bf16, F16, F32, Q8_0},
+    ExportDtype::{self, Bf16, F16, F32, Q4KM, Q6K, Q8_0},
     ModelSource, Retention, open,
 };
 
-use super::export::{write_adapter, write_model};
+use super::export::{write_adapter, write_model, write_wide_model};
 
 /// Writes a model as a GGUF file of `dtype`.
 fn write_base(folder: &Path, dtype: ExportDtype) -> ModelSource {
@@ -132,4 +135,65 @@ fn weights_without_the_update_are_not_faithful() {
 
     assert_eq!((found.kept, found.noise), (0.0, 1.0));
     assert!(!found.is_faithful());
+}
+
+#[test]
+fn a_k_quant_has_its_mix_of_types_and_keeps_the_update_from_a_folder_or_a_gguf_file() {
+    use GgmlDType::{Q4K, Q5_0};
+
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    write_wide_model(&folder.join("model"));
+    let model = ModelSource::Folder(folder.join("model"));
+    let gguf = write(
+        &Export::open(&model, None, None).unwrap(),
+        &folder.join("base.gguf"),
+    );
+    let adapter = write_adapter(&folder.join("adapter"), &model);
+    let exact = Export::open(&model, Some(&adapter), Some(F32)).unwrap();
+    let exact = matrices(&write(&exact, &folder.join("exact")));
+
+    let (six, eight) = (GgmlDType::Q6K, GgmlDType::Q8_0);
+    // The errors are about those of rounding normal weights to the fewest bits of each mix.
+    for (dtype, file_type, types, max_error) in [
+        (Q4KM, 15, [eight, Q5_0, Q4K, six], 0.08),
+        (Q6K, 18, [eight, eight, six, six], 0.02),
+    ] {
+        for base in [&model, &gguf] {
+            let export = Export::open(base, Some(&adapter), Some(dtype)).unwrap();
+            let file = folder.join("out.gguf");
+            let written = write(&export, &file);
+
+            let content = Content::read(&mut fs::File::open(file).unwrap()).unwrap();
+            let names = [
+                "token_embd",
+                "blk.0.attn_q",
+                "blk.0.ffn_down",
+                "blk.1.ffn_down",
+            ];
+            let found =
+                names.map(|name| content.tensor_infos[&format!("{name}.weight")].ggml_dtype);
+            assert_eq!(found, types, "{dtype}");
+            let stated = content.metadata["general.file_type"].to_u32();
+            assert_eq!(stated.unwrap(), file_type);
+
+            let error = (matrices(&written) - &exact).unwrap();
+            let relative_error = (dot(&error, &error) / dot(&exact, &exact)).sqrt();
+            assert!(relative_error < max_error, "{dtype}: {relative_error}");
+            let retention = retention(&export, &written);
+            assert!(retention.is_faithful(), "{dtype}: {retention:?}");
+        }
+    }
+}
+
+#[test]
+fn a_small_update_that_a_quantized_base_rounds_away_is_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let base = write_base(folder.path(), Q4KM);
+    let adapter = write_small_adapter(folder.path(), &base, 0.06);
+    let export = Export::open(&base, Some(&adapter), Some(Q4KM)).unwrap();
+    let found = retention(&export, &write(&export, &folder.path().join("out.gguf")));
+
+    assert!(found.kept < 0.5, "{found:?}");
+    assert_eq!(export.faithful_dtype().unwrap(), Some(F16));
 }

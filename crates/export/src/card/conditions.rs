@@ -6,6 +6,7 @@ use tina_config::{RunConfig, SettingChange};
 use tina_results::advice::notes::{Audience, LOOK_BACK, notes_for};
 use tina_run::{journal::JournalReader, settings_history::SettingsHistory};
 
+use super::AdapterStage;
 use crate::ExportError;
 
 /// The table describes the rewards and the teacher, and the other sections say where the run computed.
@@ -25,10 +26,10 @@ const OMITTED_KEYS: [&str; 4] = ["source", "sources", "held_out_source", "ranks_
 const MAX_VALUE_CHARACTERS: usize = 200;
 
 /// Lists the settings of training and evaluation that differ from their defaults.
-pub(super) fn settings(config: &RunConfig) -> String {
+pub(super) fn settings(trained: &AdapterStage) -> String {
     let mut lines = Vec::new();
-    for set in config.public_keys().into_iter().filter(|set| set.changed) {
-        if is_of_interest(&set.key) {
+    for set in trained.config.public_keys() {
+        if set.changed && is_of_interest(&set.key) && trained.uses(&set.key) {
             lines.push(format!("{} = {}", set.key, shortened(&set.value)));
         }
     }
@@ -41,18 +42,23 @@ fn is_of_interest(key: &str) -> bool {
     key == "run.seed" || SECTIONS.contains(&section) && !OMITTED_KEYS.contains(&name)
 }
 
-/// Lists the settings that the steps before a fork had otherwise.
+/// Lists the settings that the steps before a fork had otherwise. Forks after the adapter's `step` don't
+/// concern it.
 pub(super) fn earlier_settings(
-    config: &RunConfig,
+    trained: &AdapterStage,
     journal: &JournalReader,
+    step: Option<u64>,
 ) -> Result<String, ExportError> {
-    let history = SettingsHistory::read(journal, &config.run_dir())?;
+    let history = SettingsHistory::read(journal, &trained.config.run_dir())?;
     let mut lines = Vec::new();
-    for fork in journal.forks()?.iter().filter(|fork| fork.step > 0) {
+    let mut forks = journal.forks()?;
+    forks.retain(|fork| (1..step.unwrap_or(u64::MAX)).contains(&fork.step));
+    for fork in forks {
         let configs = [fork.step, fork.step + 1].map(|step| history.config_of(step));
         let [Some(before), Some(after)] = configs else {
             continue;
         };
+        let earlier = AdapterStage::new(before, None, Some(fork.step))?;
         for change in SettingChange::between(before, after) {
             // The card's table names the datasets and rewards of the last steps, with their weights.
             let is_in_table = ["data.source", "sft.source"].contains(&&*change.key)
@@ -60,7 +66,7 @@ pub(super) fn earlier_settings(
                     && [".name", ".weight"]
                         .iter()
                         .any(|end| change.key.ends_with(end));
-            if is_of_interest(&change.key) || is_in_table {
+            if (is_of_interest(&change.key) || is_in_table) && earlier.uses(&change.key) {
                 let value = shortened(&change.public().was);
                 lines.push(format!(
                     "up to step {}: {} = {value}",
@@ -124,7 +130,7 @@ mod tests {
             "é".repeat(300)
         );
         let config = RunConfig::parse(&config, "test", Path::new("/"), &[], |_, _| ()).unwrap();
-        let text = settings(&config);
+        let text = settings(&AdapterStage::new(&config, None, None).unwrap());
         for line in [
             "    model.dtype = \"q4_0\"\n",
             "    lora.init_from = \"start\"\n",

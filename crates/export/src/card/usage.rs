@@ -91,6 +91,7 @@ impl ModelCard<'_> {
         }
         if let Some(merged) = self.merged
             && merged.measurement().is_some()
+            && !merged.dtype.is_quantized()
         {
             remarks.push(format!(
                 "The weights are in {}. Loading them in a less precise type, or quantizing them further, \
@@ -162,7 +163,7 @@ impl ModelCard<'_> {
     }
 
     fn python(&self) -> String {
-        let place = json!(self.name);
+        let place = json!(self.name).to_string();
         let mut text = String::new();
         let mut lines = Vec::new();
         let mut arguments = Map::new();
@@ -180,21 +181,16 @@ impl ModelCard<'_> {
                 );
             }
             lines.extend(["from peft import PeftModel".to_owned(), import]);
-            lines.extend(load(
-                self.auto_class,
-                &json!(self.base()),
-                self.base_on_hub().and(self.revision()).as_deref(),
-            ));
-            lines.push(format!("model = PeftModel.from_pretrained(model, {place})"));
-            if self.has_template {
-                let file = json!(format!("{}/chat_template.jinja", self.name));
-                lines.push(format!(
-                    "tokenizer.chat_template = open({file}, encoding=\"utf-8\").read()"
-                ));
+            let mut base = json!(self.base()).to_string();
+            if let Some(revision) = self.base_on_hub().and(self.revision()) {
+                base += &format!(", revision={}", json!(revision));
             }
+            let tokenizer = if self.has_tokenizer { &place } else { &base };
+            lines.extend(load(self.auto_class, &base, tokenizer));
+            lines.push(format!("model = PeftModel.from_pretrained(model, {place})"));
         } else {
             lines.push(import);
-            lines.extend(load(self.auto_class, &place, None));
+            lines.extend(load(self.auto_class, &place, &place));
         }
 
         // The base model's own sampling defaults apply, unless the export has replaced them.
@@ -266,13 +262,10 @@ impl ModelCard<'_> {
     }
 }
 
-fn load(auto_class: &str, model: &Value, revision: Option<&str>) -> [String; 2] {
-    let model = match revision {
-        Some(revision) => format!("{model}, revision={}", json!(revision)),
-        None => model.to_string(),
-    };
+/// `model` and `tokenizer` are the arguments of `from_pretrained`.
+fn load(auto_class: &str, model: &str, tokenizer: &str) -> [String; 2] {
     [
-        format!("tokenizer = AutoTokenizer.from_pretrained({model})"),
+        format!("tokenizer = AutoTokenizer.from_pretrained({tokenizer})"),
         format!("model = {auto_class}.from_pretrained({model})"),
     ]
 }

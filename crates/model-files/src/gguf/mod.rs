@@ -27,12 +27,14 @@ use crate::{
 mod delta_net;
 mod file;
 mod names;
+mod quantize;
+mod tensor_types;
 pub mod tokenizer;
 mod vocabulary;
 mod weights;
 mod write;
 
-pub use weights::quantize_blocks;
+pub use quantize::quantize_blocks;
 pub use write::{rewrite, write};
 
 /// Tokens that stop generation even if the GGUF metadata doesn't list them as stop tokens. They are

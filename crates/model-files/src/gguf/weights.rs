@@ -2,10 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use candle_core::{
-    CpuStorage, DType, Device, Tensor,
-    quantized::{GgmlDType, QTensor},
-};
+use candle_core::{CpuStorage, DType, Device, Tensor, quantized::GgmlDType};
 use rayon::prelude::*;
 
 use super::{
@@ -16,7 +13,7 @@ use super::{
 };
 use crate::{
     config::ModelConfig,
-    error::{ModelError, Result, unsupported},
+    error::{Result, unsupported},
     kernels::delta_net::DeltaHeads,
     tensors::in_f32,
     weights::{
@@ -204,40 +201,6 @@ impl Weights for GgufWeights {
     }
 }
 
-/// Applies llama.cpp's block quantization to a matrix.
-///
-/// # Errors
-/// Fails if the row length isn't a multiple of the block size.
-pub fn quantize_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
-    let dtype = match format {
-        BlockFormat::Q4_0 => GgmlDType::Q4_0,
-        BlockFormat::Q4_1 => GgmlDType::Q4_1,
-        BlockFormat::Q8_0 => GgmlDType::Q8_0,
-    };
-    let (rows, inner) = matrix.dims2()?;
-    if !inner.is_multiple_of(dtype.block_size()) {
-        return Err(ModelError::OutOfRange(format!(
-            "a weight matrix has rows of {inner} values, which can't be quantized in blocks of {}; \
-             set model.dtype = \"bf16\"",
-            dtype.block_size()
-        )));
-    }
-    // Each parallel task quantizes about a million weights, so that the scheduling overhead is
-    // negligible.
-    let task_rows = (1 << 20) / inner + 1;
-    let parts: Vec<usize> = (0..rows).step_by(task_rows).collect();
-    let part = |first: &usize| {
-        let count = (rows - first).min(task_rows);
-        // candle quantizes from the start of a tensor's storage and ignores its offset, so copy the
-        // slice.
-        let part = matrix.narrow(0, *first, count)?.force_contiguous()?;
-        Ok(QTensor::quantize(&part, dtype)?.data()?.into_owned())
-    };
-    let bytes: Vec<Vec<u8>> = parts.par_iter().map(part).collect::<Result<_>>()?;
-    Blocks::decode(&bytes.concat(), format, rows)
-        .ok_or_else(|| ModelError::OutOfRange("a weight that isn't finite".into()))
-}
-
 /// Returns a tensor's quantized blocks, or `None` if the kernels don't support its dtype or shape.
 fn stored_blocks(bytes: &[u8], dtype: GgmlDType, rows: usize) -> Option<Blocks> {
     let format = match dtype {
@@ -288,7 +251,7 @@ mod tests {
     use candle_core::quantized::{QTensor, gguf_file};
 
     use super::*;
-    use crate::config::Architecture;
+    use crate::{config::Architecture, gguf::quantize_blocks};
 
     /// Builds a config in which only the architecture and the head dimension matter.
     fn config(architecture: Architecture, head_dim: usize) -> ModelConfig {

@@ -1,11 +1,11 @@
 //! Writes a model as a GGUF file, with the names and layout of llama.cpp's converter.
 
-use std::{borrow::Cow, collections::BTreeMap, fs::File, io::BufWriter, path::Path};
+use std::{collections::BTreeMap, fs::File, io::BufWriter, path::Path};
 
 use candle_core::{
     DType, Device, Tensor,
     quantized::{
-        GgmlDType, QStorage, QTensor,
+        GgmlDType, QTensor,
         gguf_file::{self, Value},
     },
 };
@@ -14,6 +14,8 @@ use super::{
     delta_net::{Layout, converted},
     file::GgufFile,
     names::{gguf_name, is_convolution},
+    quantize::{from_bytes, quantize},
+    tensor_types::TensorTypes,
     vocabulary,
     weights::{ROPE_FACTORS, has_rope, interleaved, separate},
     yarn_log_multiplier,
@@ -27,7 +29,7 @@ use crate::{
     source::TextModel,
     stored_as::{ExportDtype, rounded},
     tensors::in_f32,
-    weights::{Weights, blocks::BLOCK},
+    weights::Weights,
 };
 
 const TEMPLATE: &str = "tokenizer.chat_template";
@@ -37,9 +39,9 @@ const ALIGNMENT: &str = "general.alignment";
 type Metadata = BTreeMap<String, Value>;
 type Tensors = BTreeMap<String, QTensor>;
 
-/// Writes a model that was loaded from a GGUF file. Unchanged tensors are copied byte for byte, and
-/// so is the metadata, except for the chat template, the sampling defaults, a longer context
-/// and the end token.
+/// Writes a model that was loaded from a GGUF file. Unchanged tensors are copied byte for byte, unless
+/// `stored` quantizes them to fewer bits. So is the metadata, except for the chat template, the
+/// sampling defaults, a longer context and the end token.
 pub fn rewrite(
     path: &Path,
     source: &Path,
@@ -63,22 +65,23 @@ pub fn rewrite(
     if let Some(end) = text.end_token {
         metadata.insert("tokenizer.ggml.eos_token_id".to_owned(), Value::U32(end));
     }
-    let mut changed = named_tensors(&text.config)?;
-    changed.retain(|_, tensor| tensor.parts.iter().any(|(part, _)| is_changed(part)));
+
+    let named = named_tensors(&text.config)?;
+    let types = TensorTypes::new(&named, stored);
     let mut tensors = Tensors::new();
     for (name, info) in &gguf.tensors {
-        let tensor = match changed.get(name) {
-            Some(tensor) => {
+        if let Some(tensor) = named.get(name) {
+            let dtype = types.get(name, tensor);
+            let shrinks =
+                stored.is_quantized() && bytes_per_weight(dtype) < bytes_per_weight(info.dtype);
+            if shrinks || tensor.parts.iter().any(|(part, _)| is_changed(part)) {
                 metadata.insert(FILE_TYPE.to_owned(), file_type(stored));
-                matrix(tensor, weights, &text.config, stored)?
+                tensors.insert(name.clone(), matrix(tensor, weights, &text.config, dtype)?);
+                continue;
             }
-            None => {
-                let bytes = Cow::Borrowed(gguf.bytes(info));
-                let storage = QStorage::from_data(bytes, &Device::Cpu, info.dtype)?;
-                QTensor::new(storage, &info.shape[..])?
-            }
-        };
-        tensors.insert(name.clone(), tensor);
+        }
+        let copy = from_bytes(gguf.bytes(info), info.dtype, &info.shape)?;
+        tensors.insert(name.clone(), copy);
     }
     save(path, text, sampling, metadata, &tensors)
 }
@@ -135,8 +138,11 @@ pub fn write(
         architecture: Architecture::from_gguf(architecture)?,
         ..config.clone()
     };
-    for (name, tensor) in named_tensors(&config)? {
-        tensors.insert(name, matrix(&tensor, weights, &config, stored)?);
+    let named = named_tensors(&config)?;
+    let types = TensorTypes::new(&named, stored);
+    for (name, tensor) in &named {
+        let dtype = types.get(name, tensor);
+        tensors.insert(name.clone(), matrix(tensor, weights, &config, dtype)?);
     }
     save(path, text, sampling, metadata, &tensors)
 }
@@ -154,13 +160,16 @@ pub(super) fn named_tensors(config: &ModelConfig) -> Result<BTreeMap<String, Sto
     named.collect()
 }
 
-/// Converts a tensor to the dtype that llama.cpp expects: f32 for vectors, and the export dtype
-/// `stored` for matrices.
+fn bytes_per_weight(dtype: GgmlDType) -> f64 {
+    dtype.type_size() as f64 / dtype.block_size() as f64
+}
+
+/// Converts a tensor to llama.cpp's layout, and to `dtype`.
 fn matrix(
     tensor: &StoredTensor,
     weights: &dyn Weights,
     config: &ModelConfig,
-    stored: ExportDtype,
+    dtype: GgmlDType,
 ) -> Result<QTensor> {
     let name = &tensor.name;
     let part = |(part, shape): &(String, Vec<usize>)| Ok(in_f32(&weights.load(part, shape)?)?);
@@ -175,19 +184,11 @@ fn matrix(
     if is_convolution(name) {
         weight = weight.flatten_from(1)?;
     }
-    let dtype = match (stored, weight.dims()) {
-        (_, [_]) => GgmlDType::F32,
-        _ if is_convolution(name) => GgmlDType::F32,
-        // Q8_0 needs a row length that is a multiple of the block size, so other matrices fall back
-        // to f16.
-        (ExportDtype::Q8_0, [.., inner]) if !inner.is_multiple_of(BLOCK) => GgmlDType::F16,
-        _ => stored.ggml(),
-    };
     if dtype == GgmlDType::F16 {
         // This checks the range. candle quantizes from f32, and its own conversion is slow.
         weight = in_f32(&rounded(name, &weight, DType::F16)?)?;
     }
-    Ok(QTensor::quantize(&weight, dtype)?)
+    quantize(&weight, dtype)
 }
 
 fn size(value: usize) -> Value {
@@ -316,6 +317,8 @@ fn file_type(stored: ExportDtype) -> Value {
         ExportDtype::F32 => 0,
         ExportDtype::F16 => 1,
         ExportDtype::Q8_0 => 7,
+        ExportDtype::Q4KM => 15,
+        ExportDtype::Q6K => 18,
         ExportDtype::Bf16 => 32,
     })
 }
