@@ -1,6 +1,8 @@
 //! Tests `tina run rollouts`.
 
-use serde_json::Value;
+use std::fs;
+
+use serde_json::{Value, json};
 
 use crate::fixtures::{Bench, judge::Judge};
 
@@ -135,4 +137,175 @@ fn a_fork_has_its_inherited_steps_and_a_missing_step_is_refused() {
     assert_eq!(rollouts(&bench, &["fork", "--first-step=2"]).len(), 8);
     let refused = bench.run(&["run", "rollouts", "r", "--last-step=3"]);
     assert!(refused.status == Some(1) && refused.stderr.contains("steps 1 to 2"));
+}
+
+/// This reward gives its reason, and calls about half of the tiny model's completions correct.
+const PARITY: &str = r#"
+import json, sys
+for line in sys.stdin:
+    ask = json.loads(line)
+    total = sum(ask["completion"].encode())
+    print(json.dumps({"id": ask["id"], "reward": total % 2, "reason": f"sum {total}"}), flush=True)
+"#;
+
+fn read_lines(bench: &Bench, file: &str) -> Vec<Value> {
+    let text = fs::read_to_string(bench.path(file)).unwrap();
+    text.lines().map(|line| line.parse().unwrap()).collect()
+}
+
+/// Removes the adapters' names, which are steps in a run and the user's words in `tina eval`.
+fn without_names(lines: &[Value]) -> Vec<Value> {
+    let mut lines = lines.to_vec();
+    for line in &mut lines {
+        let fields = line.as_object_mut().unwrap();
+        fields.retain(|name, _| name != "adapter" && name != "baseline");
+    }
+    lines
+}
+
+#[test]
+fn a_run_and_tina_eval_give_the_same_completions_and_flipped_examples() {
+    let bench = Bench::new();
+    fs::write(bench.path("parity.py"), PARITY).unwrap();
+    let suite = (30..42).map(|i| format!("{{\"question\": \"{i} say\", \"answer\": \"{i}\"}}\n"));
+    fs::write(bench.path("test.jsonl"), suite.collect::<String>()).unwrap();
+    let settings = [
+        "--set=run.steps=3",
+        "--set=sft.steps=3",
+        "--set=sampling.max_tokens=16",
+        "--set=eval.suites=['test.jsonl']",
+        "--set=reward=[{kind='external', name='parity', command=['python3', 'parity.py']}]",
+    ];
+    let summary = bench.up("r", &settings).finish().summary();
+
+    let all = rollouts(&bench, &["r", "--eval"]);
+    let (before, after) = all.split_at(4 + 12);
+    assert_eq!(rollouts(&bench, &["r@base", "--eval"]), before);
+    assert_eq!(rollouts(&bench, &["r@best", "--eval"]), after);
+    for line in &all {
+        let total: u32 = line["completion"]
+            .as_str()
+            .unwrap()
+            .bytes()
+            .map(u32::from)
+            .sum();
+        assert_eq!(line["reasons"]["parity"], format!("sum {total}"));
+        assert_eq!(line["correct"], total % 2 == 1);
+        assert_eq!(line["score"], line["rewards"]["parity"]);
+    }
+    let held_out = after.iter().filter(|line| line["suite"] == "held-out");
+    let correct = held_out.filter(|line| line["correct"] == true).count();
+    assert_eq!(summary["accuracy_after"], correct as f64 / 4.0);
+    assert_eq!(
+        [&after[15]["row"], &after[15]["reference"]],
+        [&json!(11), &json!("41")]
+    );
+
+    let flipped = rollouts(&bench, &["r", "--flipped-since=base"]);
+    let pairs = before.iter().zip(after);
+    let changed = Vec::from_iter(pairs.filter(|(old, new)| old["correct"] != new["correct"]));
+    assert!(
+        !changed.is_empty() && changed.len() == flipped.len(),
+        "{all:?}"
+    );
+    for (line, (old, new)) in flipped.iter().zip(changed) {
+        assert_eq!(line["prompt"], new["prompt"]);
+        assert_eq!(line["change"] == "better", new["correct"] == true);
+        assert_eq!(line["before"][0]["completion"], old["completion"]);
+        assert_eq!(line["after"][0]["completion"], new["completion"]);
+    }
+
+    let evaluated = bench.run(&["eval", "r", "--suite=held-out,test.jsonl", "--out=out"]);
+    assert!(
+        evaluated.stdout.contains("out/flipped.jsonl"),
+        "{}",
+        evaluated.stderr
+    );
+    let written = read_lines(&bench, "out/completions.jsonl");
+    assert_eq!(
+        [&written[0]["adapter"], &written[16]["adapter"]],
+        ["base", "best"]
+    );
+    assert_eq!(without_names(&written), without_names(&all));
+    assert_eq!(rollouts(&bench, &["out"]), written);
+    let written = read_lines(&bench, "out/flipped.jsonl");
+    assert_eq!(without_names(&written), without_names(&flipped));
+
+    let refused = bench.run(&["run", "rollouts", "r@2", "--eval"]);
+    assert!(
+        refused.stderr.contains("only the steps [0, 3]"),
+        "{}",
+        refused.stderr
+    );
+}
+
+#[test]
+fn evaluations_with_different_rewards_are_printed_but_not_compared() {
+    let bench = Bench::new();
+    bench.up("r", &["--set=run.steps=1"]).finish().summary();
+    let other = [
+        "--from=runs/r@1",
+        "--set=run.steps=2",
+        "--set=reward.0.pattern=z",
+    ];
+    bench.up("fork", &other).finish().summary();
+
+    let first = |run: &str| rollouts(&bench, &[run, "--eval", "--last-step=0"]);
+    assert_eq!(first("fork"), first("r"));
+    let refused = bench.run(&["run", "rollouts", "fork@2", "--flipped-since=0"]);
+    assert_eq!(refused.status, Some(1));
+    assert!(
+        refused.stderr.contains("tina eval --adapter 0,2"),
+        "{}",
+        refused.stderr
+    );
+}
+
+#[test]
+fn batch_inference_needs_no_answers_and_claims_no_scores() {
+    let bench = Bench::new();
+    let settings = [
+        "--set=run.steps=1",
+        "--set=sft.steps=1",
+        "--set=sampling.max_tokens=16",
+        "--set=data.task=text",
+        "--set=data.prompt_template='do {question}'",
+        "--set=reward=[{kind='accuracy'}]",
+    ];
+    bench.up("r", &settings).finish().summary();
+    let held_out = rollouts(&bench, &["r@best", "--eval"]);
+    let row = |line: &Value| {
+        let question = format!("say {}", line["reference"].as_str().unwrap());
+        format!("{}\n", json!({"id": question, "question": question}))
+    };
+    fs::write(
+        bench.path("new.jsonl"),
+        held_out.iter().map(row).collect::<String>(),
+    )
+    .unwrap();
+
+    let ended = bench.run(&["eval", "r", "--suite=new.jsonl", "--no-score", "--out=out"]);
+    assert_eq!(ended.status, Some(0), "{}", ended.stderr);
+    assert!(ended.stdout.ends_with("out/completions.jsonl\n"));
+    assert!(!ended.stdout.contains('%'), "{}", ended.stdout);
+    assert!(!bench.path("out/report.md").exists());
+    let lines = read_lines(&bench, "out/completions.jsonl");
+    assert_eq!(lines.len(), held_out.len());
+    for (line, expected) in lines.iter().zip(&held_out) {
+        assert_eq!(line["prompt"], expected["prompt"]);
+        assert_eq!(line["completion"], expected["completion"]);
+        assert_eq!(
+            line["example_id"],
+            format!("say {}", expected["reference"].as_str().unwrap())
+        );
+        assert!(
+            line["correct"].is_null() && line["score"].is_null(),
+            "{line}"
+        );
+    }
+
+    let row = json!({"question": "say 1", "choices": ["one", "two"]});
+    fs::write(bench.path("choices.jsonl"), row.to_string()).unwrap();
+    let refused = bench.run(&["eval", "r", "--suite=choices.jsonl", "--no-score"]);
+    assert!(refused.stderr.contains("placeholder"), "{}", refused.stderr);
 }

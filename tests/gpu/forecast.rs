@@ -239,3 +239,63 @@ fn episodes_and_epochs_set_the_length_and_the_steps() {
     assert_eq!(episodes["longest_sequence_tokens"], 16_000);
     assert!(episodes["warnings"].to_string().contains("one model call"));
 }
+
+#[test]
+fn the_bill_has_its_rate_its_evaluations_and_the_step_at_which_a_limit_ends_it() {
+    let bench = bench_with_a_large_job();
+    let rows = (0..96).map(|i| json!({"question": format!("test {i}"), "answer": "1"}));
+    let rows: String = rows.map(|row| format!("{row}\n")).collect();
+    fs::write(bench.path("test.jsonl"), rows).unwrap();
+    let priced = "--gpu H100 --set cost.usd_per_hour=3";
+    let sampling = "--set eval.samples=16 --set eval.temperature=0.6 --set eval.max_tokens=32768";
+    let evaluated =
+        format!("{priced} {sampling} --set eval.every=100 --set eval.suites=['test.jsonl']");
+    let number = |value: &Value| value.as_f64().unwrap();
+
+    let plain = estimate(&bench, priced, 0)["time"].take();
+    let time = estimate(&bench, &evaluated, 0)["time"].take();
+    let evaluations = &time["evaluations"];
+    assert_eq!(
+        [&evaluations["count"], &evaluations["completions"]],
+        [4, 1600]
+    );
+    assert!(number(&evaluations["usd"]) > 20.0 * number(&plain["evaluations"]["usd"]));
+    let seconds = 300.0 * number(&time["step_seconds"]) + number(&evaluations["seconds"]);
+    assert!((number(&time["usd"]) - 3.0 * seconds / 3600.0).abs() < 1e-6);
+    assert!(time["limit"].is_null());
+
+    let half = number(&plain["usd"]) / 2.0;
+    let limited = format!("{priced} --set cost.budget_usd={half}");
+    let step = estimate(&bench, &limited, 0)["time"]["limit"]["step"].take();
+    assert!((145.0..=150.0).contains(&number(&step)), "{step}");
+    let text = check_large_job(&bench, &limited, 0).stdout;
+    assert!(line(&text, "rate").contains("$3.00 per hour"), "{text}");
+    let words = format!("cost.budget_usd ends the run near step {step} of 300");
+    assert!(line(&text, "limit").contains(&words), "{text}");
+
+    // The same completions cost about as much in `tina eval`, whose adapters don't exist yet.
+    let command = format!(
+        "eval big.toml {priced} --json --suite held-out,test.jsonl --prompt config --samples 16 --adapter base,best"
+    );
+    let ended = bench.run(&Vec::from_iter(command.split(' ')));
+    let alone: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
+    let alone = &alone["estimate"]["evaluations"];
+    assert_eq!([&alone["count"], &alone["completions"]], [2, 1600]);
+    let ratio = 2.0 * number(&alone["usd"]) / number(&evaluations["usd"]);
+    assert!((0.8..1.05).contains(&ratio), "{ratio}");
+    assert!(!bench.path("runs").exists());
+}
+
+#[test]
+fn sft_steps_sample_nothing_and_pass_rates_are_priced() {
+    let bench = bench_with_a_large_job();
+    let time = |sets: &str| estimate(&bench, &format!("--gpu H100 {sets}"), 0)["time"].take();
+    let filtered = time("--set data.pass_rate=[0.1,0.9]");
+    assert_eq!(filtered["pass_rates"]["completions"], 20 * 4);
+
+    let seconds = |time: &Value| time["all_steps"]["seconds"].as_f64().unwrap();
+    // An SFT step trains on an eighth of an RL step's sequences.
+    let sft_step = seconds(&time("--set sft.steps=300")) / 300.0;
+    let ratio = sft_step / filtered["training_seconds"].as_f64().unwrap();
+    assert!((0.1..0.2).contains(&ratio), "{ratio}");
+}

@@ -3,7 +3,7 @@
 
 mod checks;
 mod gpu;
-mod text;
+pub(super) mod text;
 
 use std::path::{Path, PathBuf};
 

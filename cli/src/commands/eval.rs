@@ -12,14 +12,15 @@ use tina_data::{
     synthetic::Price,
 };
 use tina_eval::{
-    EvaluationOptions, EvaluationResult, RunArgument,
+    COMPLETIONS_FILE, EvaluationOptions, EvaluationResult, FLIPPED_FILE, RunArgument,
     baseline::{self, Baseline, BaselineOptions, SuiteComparison},
-    evaluate,
+    evaluate, forecast,
+    resources::GpuKind,
 };
 use tina_prepare::load_config;
 use tina_run::open::{BASE, Overrides, Run};
 
-use super::data::print_note;
+use super::{check, data::print_note};
 use crate::{
     Failure,
     arguments::{self, UsageError},
@@ -54,7 +55,8 @@ impl From<PromptFormat> for PromptStyle {
 ///
 /// Completions are sampled on the workers of the config (rollout.workers); nothing is trained. After an
 /// interruption, the same command continues where it stopped. The report is printed, and saved in
-/// runs/NAME/evals/ID as report.json and report.md.
+/// runs/NAME/evals/ID as report.json and report.md. That folder also gets each completion with its scores
+/// (completions.jsonl), and the examples on which an adapter differs from the first one (flipped.jsonl).
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Suites: aime24, aime25, amc23, math500, minerva, gpqa, gsm8k, held-out (the run's held-out examples), or \
@@ -105,6 +107,10 @@ pub(crate) struct Args {
     /// Folder for the evaluation's files [default: evals/ID in the run's folder]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
+    /// Batch inference: write only completions.jsonl, without running any reward. Rows need no reference answer
+    /// [default adapter: only the run's best]
+    #[arg(long, conflicts_with = "against")]
+    no_score: bool,
     /// Don't launch workers; start them yourself with tina rollout-worker
     #[arg(long)]
     no_launch: bool,
@@ -118,6 +124,12 @@ pub(crate) struct Args {
     /// Print only the report, as one JSON object
     #[arg(long)]
     json: bool,
+    /// Only estimate the time and cost on this kind of GPU, such as L40S or H100. The adapters needn't exist yet
+    #[arg(long, value_name = "KIND", conflicts_with = "against")]
+    gpu: Option<GpuKind>,
+    /// Median completion length for --gpu, in tokens [default: 70 % of sampling.max_tokens]
+    #[arg(long, value_name = "TOKENS", requires = "gpu")]
+    completion_tokens: Option<usize>,
     #[command(flatten)]
     against: AgainstArgs,
 }
@@ -212,13 +224,17 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let mut adapters = args.adapters.clone();
     if adapters.is_empty() {
         adapters = default_adapters(&config, reference.adapter);
+        if args.no_score {
+            // Without scores there is nothing to compare with the base model.
+            adapters.drain(..adapters.len() - 1);
+        }
     }
 
     // A config defaults to the settings of the Tina paper, which don't suit the examples of a task that
-    // has its own metrics.
+    // has its own metrics, nor batch inference.
     let has_own_examples = !suites.iter().all(|suite| names_benchmark(suite));
     let has_own_metrics = config.data.task.is_some_and(|task| task.has_own_metrics());
-    let is_run = run.is_some() || has_own_metrics && has_own_examples;
+    let is_run = run.is_some() || (has_own_metrics || args.no_score) && has_own_examples;
     let mut samples = 1;
     let mut temperature = 0.6;
     let mut top_p = 0.95;
@@ -249,6 +265,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         config,
         suites,
         own_rewards,
+        is_scored: !args.no_score,
         suite_dir: args.suite_dir.clone().or(configured_dir),
         download: args.download,
         adapters,
@@ -283,8 +300,79 @@ async fn evaluate_baseline(
     }
 }
 
+async fn print_forecast(
+    args: &Args,
+    options: EvaluationOptions,
+    gpu: GpuKind,
+) -> Result<(), Failure> {
+    let median = args.completion_tokens;
+    let task = threads::run_blocking(move || {
+        forecast(options, gpu, median, &print_note).map_err(Box::new)
+    });
+    let estimate = task.await??;
+    if args.json {
+        println!("{}", serde_json::json!({ "estimate": estimate }));
+    } else {
+        println!("{}", check::text::evaluation(&estimate));
+    }
+    Ok(())
+}
+
+fn print_report(evaluated: &EvaluationResult) {
+    println!("\n{}", evaluated.report.markdown());
+    let folder = shell::short_path(&evaluated.folder);
+    for (label, name) in [
+        ("Completions", COMPLETIONS_FILE),
+        ("Flipped examples", FLIPPED_FILE),
+    ] {
+        if evaluated.folder.join(name).exists() {
+            println!("{label}: {}", folder.join(name).display());
+        }
+    }
+    println!("Report: {}/report.md", folder.display());
+}
+
+fn print_completions_file(args: &Args, evaluated: &EvaluationResult) {
+    let file = shell::short_path(&evaluated.folder).join(COMPLETIONS_FILE);
+    if args.json {
+        println!(
+            "{}",
+            serde_json::json!({ "completions": file.to_string_lossy() })
+        );
+    } else {
+        println!("Completions: {}", file.display());
+    }
+}
+
+async fn print_results(
+    args: &Args,
+    evaluated: &EvaluationResult,
+    baseline: Option<Baseline>,
+) -> Result<(), Failure> {
+    if !args.json {
+        print_report(evaluated);
+    }
+    let mut json = serde_json::to_value(&evaluated.report)?;
+    if let Some(baseline) = baseline
+        && !evaluated.stopped_early
+    {
+        let results = evaluate_baseline(baseline, evaluated.clone()).await?;
+        if !args.json {
+            println!("\n{}", baseline::table(&evaluated.report, &results));
+        }
+        json["against"] = serde_json::to_value(results)?;
+    }
+    if args.json {
+        println!("{json}");
+    }
+    Ok(())
+}
+
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut options = options(args)?;
+    if let Some(gpu) = args.gpu {
+        return print_forecast(args, options, gpu).await;
+    }
     let remote = args.against.options();
     let baseline = remote
         .map(|remote| Baseline::new(&remote, &options))
@@ -307,23 +395,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         outcome => outcome?,
     };
 
-    if !args.json {
-        println!("\n{}", evaluated.report.markdown());
-        let folder = shell::short_path(&evaluated.folder);
-        println!("Report: {}/report.md", folder.display());
-    }
-    let mut json = serde_json::to_value(&evaluated.report)?;
-    if let Some(baseline) = baseline
-        && !evaluated.stopped_early
-    {
-        let results = evaluate_baseline(baseline, evaluated.clone()).await?;
-        if !args.json {
-            println!("\n{}", baseline::table(&evaluated.report, &results));
-        }
-        json["against"] = serde_json::to_value(results)?;
-    }
-    if args.json {
-        println!("{json}");
+    if args.no_score {
+        print_completions_file(args, &evaluated);
+    } else {
+        print_results(args, &evaluated, baseline).await?;
     }
     if evaluated.stopped_early {
         eprintln!(

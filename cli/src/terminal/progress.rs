@@ -74,6 +74,9 @@ impl Progress {
         if let Some(plan) = self.plan.as_ref().and_then(|plan| plan.get())
             && let Some(name) = plan.names.get(eval.step as usize)
         {
+            if !plan.is_scored {
+                return format!("{name}: sampled {}", words::count(eval.tokens, "token"));
+            }
             let measure = measure.merge(plan.run_measure);
             return records::labeled_evaluation(name, "examples", eval, measure);
         }

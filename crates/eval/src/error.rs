@@ -4,10 +4,13 @@ use std::path::PathBuf;
 
 use tina_coordinator::CoordinatorError;
 use tina_data::DataError;
+use tina_model::ModelError;
 use tina_prepare::{DeviceError, PrepareError};
 use tina_run::{folder::FolderError, journal::JournalError, open::RunError};
 
-pub use crate::evaluation::{adapters::AdapterError, options::OptionError};
+pub use crate::evaluation::{
+    adapters::AdapterError, forecast::ForecastError, options::OptionError,
+};
 
 #[derive(Debug, thiserror::Error)]
 pub enum EvalError {
@@ -27,6 +30,10 @@ pub enum EvalError {
         folder: PathBuf,
         differences: Vec<String>,
     },
+    #[error(transparent)]
+    Forecast(#[from] ForecastError),
+    #[error(transparent)]
+    Model(#[from] ModelError),
     #[error(transparent)]
     Coordinator(#[from] CoordinatorError),
     #[error(transparent)]

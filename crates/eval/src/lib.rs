@@ -2,7 +2,7 @@
 //! the same workers and journal as in a training run.
 //!
 //! - `evaluation` is `tina eval`: [`evaluate`] scores adapters on benchmark suites, and writes an
-//!   [`EvaluationReport`].
+//!   [`EvaluationReport`]. [`forecast()`] estimates what that costs on a GPU.
 //! - `trial` is `tina try`: [`try_out`] samples the initial policy on a few training examples,
 //!   forecasts the learning signal, and gives [`Advice`] on the config.
 //! - [`error`] lists why those two can fail.
@@ -20,8 +20,9 @@ mod trial;
 pub use self::{
     error::EvalError,
     evaluation::{
-        AccuracyChange, AdapterReport, EvaluationOptions, EvaluationPlan, EvaluationReport,
-        EvaluationResult, RunArgument, SuiteExamples, SuiteReport, evaluate,
+        AccuracyChange, AdapterReport, COMPLETIONS_FILE, EvaluationForecast, EvaluationOptions,
+        EvaluationPlan, EvaluationReport, EvaluationResult, FLIPPED_FILE, RunArgument,
+        SuiteExamples, SuiteReport, evaluate, forecast, is_evaluation_folder,
     },
     trial::{
         Advice, TeacherTrial, TeacherVerdict, Trial, TrialCompletion, TrialExample, TrialOptions,

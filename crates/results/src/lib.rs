@@ -4,7 +4,8 @@
 //! - [`Completion`] is a scored rollout. [`Comparison`] aggregates rewards for comparison within a
 //!   group. [`RoundProgress`] counts those of a step, and [`RestoredState`] holds those of a resumed run.
 //! - [`measure`] is the figure by which a run's evaluations are compared, made from each completion's
-//!   [`outcome`]. [`unscored`] describes the completions that have no reward.
+//!   [`outcome`]. [`unscored`] describes the completions that have no reward, and [`flips`] finds the
+//!   examples whose result has changed.
 //! - [`statistics`] computes pass@1, pass@k and intervals. [`answers`] aggregates answers across
 //!   examples, and [`repeats`] merges the rows that repeat a question.
 //! - [`summary`] finds the best step and decides on early stopping. [`task_metrics`] formats the
@@ -20,6 +21,7 @@ mod comparison;
 mod completion;
 pub mod curve;
 pub mod end;
+pub mod flips;
 pub mod forecast;
 pub mod measure;
 pub mod outcome;

@@ -15,7 +15,8 @@
 //! - [`ProgramIdentity`] tells which code has scored a step. [`working_folder`] remembers where that ran, and
 //!   [`teacher_adapter`] keeps the teacher.
 //! - [`public`] has what may be shown of a run to others.
-//! - [`rollouts`] exports the completions that the steps sampled, and [`sampling`] has their parameters.
+//! - [`rollouts`] exports the completions that the steps sampled, and [`eval_rollouts`] those of
+//!   evaluations. [`sampling`] has their parameters.
 //! - [`examples`] loads its dataset, and `upgrade` brings whatever is read into today's format.
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
 //! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
@@ -27,6 +28,7 @@ pub mod atomic;
 pub mod attempt;
 pub mod changes;
 pub mod corrections;
+pub mod eval_rollouts;
 pub mod examples;
 pub mod folder;
 pub mod fork;

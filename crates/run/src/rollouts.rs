@@ -1,7 +1,8 @@
-//! Reads a run's training completions for export, one step at a time.
+//! Reads a run's completions for export, one step or evaluation at a time.
 
 use std::{
     collections::{BTreeMap, HashMap},
+    ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -10,9 +11,10 @@ use serde::Serialize;
 use tina_base::{GroupId, RoundId, SampleId};
 use tina_config::RunConfig;
 use tina_proto::v1;
-use tina_results::{Completion, RewardValue};
+use tina_results::{Completion, RewardValue, measure::Measure};
 
 use crate::{
+    eval_rollouts::{EvalRollouts, EvalRound, SuiteGroups},
     folder::JOURNAL_FILE,
     journal::{JournalReader, PromptRow, UpdateRecord},
     open::RunError,
@@ -61,6 +63,7 @@ pub struct RolloutReader {
     run_id: String,
     settings: SettingsHistory,
     steps_done: u64,
+    evals: Vec<v1::EvalRecord>,
 }
 
 impl RolloutReader {
@@ -71,6 +74,7 @@ impl RolloutReader {
             run_id: journal.run_id()?,
             settings: SettingsHistory::read(&journal, folder)?,
             steps_done: journal.steps_done()?,
+            evals: journal.evals()?,
         })
     }
 
@@ -85,19 +89,85 @@ impl RolloutReader {
 
     /// The journal is opened for each step, because a snapshot that waits for a slow consumer would
     /// hold up a run that is training.
-    pub fn step(&self, step: u64) -> Result<StepRollouts, RunError> {
-        let failed = |problem| RunError::Other(format!("{}: {problem}", self.folder.display()));
+    fn reopen(&self, step: u64) -> Result<JournalReader, RunError> {
         let journal = open_journal(&self.folder)?;
         if journal.run_id()? != self.run_id || journal.steps_done()? < step {
-            return Err(failed(
-                "the run has just been replaced or rolled back; repeat the command",
-            ));
+            return Err(
+                self.error("the run has just been replaced or rolled back; repeat the command")
+            );
         }
-        let Some(config) = self.settings.config_of(step) else {
-            return Err(failed(
-                "it has no config; give the folder of a run of `tina up`",
-            ));
+        Ok(journal)
+    }
+
+    fn error(&self, problem: &str) -> RunError {
+        RunError::Other(format!("{}: {problem}", self.folder.display()))
+    }
+
+    fn no_config_error(&self) -> RunError {
+        self.error("it has no config; give the folder of a run of `tina up`")
+    }
+
+    fn unevaluated_error(&self) -> RunError {
+        if self.evals.is_empty() {
+            return self.error("the run has no evaluation; `tina eval` evaluates its adapters");
+        }
+        let steps = Vec::from_iter(self.evals.iter().map(|eval| eval.step));
+        self.error(&format!(
+            "the run has evaluated only the steps {steps:?}; `tina eval` evaluates any adapter that it has kept"
+        ))
+    }
+
+    /// Returns those of `steps` that the run has evaluated, and fails if there is none.
+    pub fn evaluated_steps(&self, steps: RangeInclusive<u64>) -> Result<Vec<u64>, RunError> {
+        let all = self.evals.iter().map(|eval| eval.step);
+        let found: Vec<u64> = all.filter(|step| steps.contains(step)).collect();
+        if found.is_empty() {
+            return Err(self.unevaluated_error());
+        }
+        Ok(found)
+    }
+
+    fn eval_record(&self, step: u64) -> Result<&v1::EvalRecord, RunError> {
+        let found = self.evals.iter().find(|eval| eval.step == step);
+        found.ok_or_else(|| self.unevaluated_error())
+    }
+
+    /// Fails unless these steps were evaluated with the same examples, sampling parameters and reward.
+    pub fn check_comparable(&self, steps: [u64; 2]) -> Result<(), RunError> {
+        let [old, new] = steps;
+        for step in steps {
+            if self.eval_record(step)?.superseded {
+                return Err(self.error(&format!(
+                    "the examples, the sampling or the reward have changed since step {step} was evaluated; \
+                     compare the two with `tina eval --adapter {old},{new}`"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn evaluation(&self, step: u64) -> Result<EvalRollouts, RunError> {
+        let record = self.eval_record(step)?;
+        // A fork or a resume may have evaluated a step with newer settings than it was trained with.
+        let config = if record.superseded {
+            self.settings.config_of(step)
+        } else {
+            self.settings.latest()
         };
+        let evals = self.evals.iter();
+        let round = EvalRound {
+            adapter: step.to_string(),
+            step,
+            suites: &SuiteGroups::from_record(record),
+            config: config.ok_or_else(|| self.no_config_error())?,
+            measure: Measure::from_evals(evals.filter(|eval| eval.superseded == record.superseded)),
+        };
+        Ok(EvalRollouts::read(&self.reopen(step)?, round)?)
+    }
+
+    pub fn step(&self, step: u64) -> Result<StepRollouts, RunError> {
+        let journal = self.reopen(step)?;
+        let config = self.config_of(step).ok_or_else(|| self.no_config_error())?;
 
         let mut advantages = HashMap::new();
         for group in journal.trained_groups(step, config)? {

@@ -29,7 +29,7 @@ pub struct Budget {
 impl Budget {
     /// Returns the step at which the run must end, or `None` if it can afford to begin another one.
     /// The steps after `done` and up to `begun` are open.
-    pub(crate) fn last_step(&self, done: u64, begun: u64) -> Option<u64> {
+    pub fn last_step(&self, done: u64, begun: u64) -> Option<u64> {
         // The last evaluation is reserved, and so is one step, because the next ones may be slower.
         let mut needed = self.eval_seconds + self.step_seconds;
         // The first steps of a pipeline include filling it, so they don't predict many further ones.

@@ -30,7 +30,7 @@ pub(super) fn print_estimate(checked: &Checked, kind: GpuKind, args: &Args) -> R
         longest_sequence(&run.config, &run.model, run.lengths.prompt)?;
     }
 
-    let estimate = GpuEstimate::new(&run, kind, args.cards)?;
+    let estimate = GpuEstimate::new(&run, inspection.data.as_ref(), kind, args.cards)?;
     if args.json {
         let mut json = to_json(checked);
         json["estimate"] = serde_json::to_value(&estimate)?;

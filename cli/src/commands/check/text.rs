@@ -1,8 +1,11 @@
-//! Formats the estimates of a run on GPUs.
+//! Formats the estimates of a run or an evaluation on GPUs.
 
-use tina_eval::resources::{
-    AssumedLengths, DeviceFit, GpuEstimate, GpuKind, GpuRun, LayoutComparison, LayoutRow, RunTime,
-    gpus,
+use tina_eval::{
+    EvaluationForecast,
+    resources::{
+        AssumedLengths, Cost, DeviceFit, EvaluationCost, GpuEstimate, GpuKind, GpuRun,
+        LayoutComparison, LayoutRow, RunTime, gpus,
+    },
 };
 use tina_results::{advice::notes::percent, forecast::OFF_POLICY_CAVEAT, words};
 
@@ -22,16 +25,37 @@ pub(super) fn estimate(estimate: &GpuEstimate, run: &GpuRun) -> String {
     }
     if let Some(time) = &estimate.time {
         lines.push(Line::default());
-        lines.extend(time_and_cost(time, run));
+        lines.extend(step_time(time, run));
+        lines.push(Line::default());
+        lines.extend(bill(time));
     }
 
-    let heading = format!(
-        "Estimate for {}, not verified on a GPU:",
-        gpu(&estimate.gpu)
-    );
-    let mut paragraphs = vec![heading, words::columns(&lines).join("\n")];
+    let mut paragraphs = vec![heading(&estimate.gpu), words::columns(&lines).join("\n")];
     paragraphs.extend(estimate.comparison.as_ref().map(layouts));
     paragraphs.join("\n\n")
+}
+
+pub(in crate::commands) fn evaluation(forecast: &EvaluationForecast) -> String {
+    let cards = words::count(forecast.cards as u64, "GPU");
+    let lengths = format!(
+        "completions log-normal with a median of {:.0} tokens (--completion-tokens)",
+        forecast.median_completion_tokens
+    );
+    let lines = [
+        line(
+            "workers",
+            format!("on {cards}, with weights in {}", forecast.dtype),
+        ),
+        line("lengths", lengths),
+        rate(forecast.usd_per_hour),
+        line("total", evaluations(&forecast.evaluations, "adapter")),
+    ];
+    let table = words::columns(&lines).join("\n");
+    format!("{}\n\n{table}", heading(&forecast.gpu))
+}
+
+fn heading(kind: &GpuKind) -> String {
+    format!("Estimate for {}, not verified on a GPU:", gpu(kind))
 }
 
 fn gpu(kind: &GpuKind) -> String {
@@ -146,7 +170,7 @@ fn checkpointing(share: f64) -> String {
     format!("activation checkpointing in {} of layers", percent(share))
 }
 
-fn time_and_cost(time: &RunTime, run: &GpuRun) -> Vec<Line> {
+fn step_time(time: &RunTime, run: &GpuRun) -> Vec<Line> {
     let lengths = format!(
         "prompts of {} tokens; completions log-normal with a median of {:.0} tokens (--completion-tokens), \
          {} truncated",
@@ -171,18 +195,66 @@ fn time_and_cost(time: &RunTime, run: &GpuRun) -> Vec<Line> {
             "samples wait for room in the KV cache, so more memory would shorten a step",
         ));
     }
-
-    let price = time.usd.map_or_else(
-        || "no price (set cost.usd_per_hour)".to_owned(),
-        words::dollars,
-    );
-    let total = format!(
-        "{} in {}, {price}; excluding evaluations and data.pass_rate",
-        words::steps(time.steps),
-        duration(time.total_seconds)
-    );
-    lines.push(line("total", total));
     lines
+}
+
+fn bill(time: &RunTime) -> Vec<Line> {
+    let mut lines = vec![rate(time.usd_per_hour)];
+    if let Some(part) = &time.pass_rates {
+        let text = format!("{}, unless they are cached", evaluations(part, "round"));
+        lines.push(line("pass rates", text));
+    }
+    let steps = format!("{} for {}", cost(time.all_steps), words::steps(time.steps));
+    lines.push(line("training", steps));
+    if let Some(part) = &time.evaluations {
+        lines.push(line("evaluation", evaluations(part, "evaluation")));
+    }
+    let total = Cost {
+        seconds: time.total_seconds,
+        usd: time.usd,
+    };
+    lines.push(line("total", cost(total)));
+
+    if let Some(limit) = &time.limit {
+        let when = match limit.step {
+            0 => "before its first step".to_owned(),
+            step => format!("near step {step} of {}", time.steps),
+        };
+        let text = format!(
+            "{} ends the run {when}, after {}",
+            limit.key,
+            cost(limit.cost)
+        );
+        lines.push(line("limit", text));
+    }
+    lines
+}
+
+fn rate(usd_per_hour: Option<f64>) -> Line {
+    let Some(usd) = usd_per_hour else {
+        return line("rate", "no price (set cost.usd_per_hour)");
+    };
+    let text = format!(
+        "{} per hour for all machines; this is cost.usd_per_hour, which --gpu doesn't change",
+        words::dollars(usd)
+    );
+    line("rate", text)
+}
+
+/// `unit` names what each evaluation is of.
+fn evaluations(part: &EvaluationCost, unit: &str) -> String {
+    format!(
+        "{} for {} with {} each, of {:.0} tokens on average and {} at most",
+        cost(part.cost),
+        words::count(part.count, unit),
+        words::count(part.completions, "completion"),
+        part.mean_completion_tokens,
+        part.max_tokens
+    )
+}
+
+fn cost(cost: Cost) -> String {
+    duration(cost.seconds) + &words::cost(" and ", cost.usd.unwrap_or(0.0))
 }
 
 fn layouts(comparison: &LayoutComparison) -> String {

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use tina_config::RunConfig;
+use tina_config::{Answers, RunConfig};
 use tina_coordinator::evaluation::{EvaluationRun, FixedPolicies, FixedPolicy, WorkerSettings};
 use tina_data::{
     Dataset, ProgressCallback,
@@ -15,7 +15,7 @@ use tina_run::{ProgramIdentity, journal::cache_key, open::Run};
 
 use super::{
     EvaluationOptions, SuiteExamples, adapters, caveats, options::OptionError,
-    prompts::SuitePrompts, report::EvaluationSpec, stored, subject::Subject, table,
+    prompts::SuitePrompts, report::EvaluationSpec, stored, subject::Subject,
 };
 use crate::EvalError;
 
@@ -34,18 +34,26 @@ pub(super) fn load(
     let suites = find_suites(&options)?;
     let subject = Subject::open(&options, note)?;
     options.config = subject.config.clone();
+    if !options.is_scored {
+        make_answers_optional(&mut options.config);
+    }
     let stored_run = subject.run.as_ref();
     let mut text = subject.text.clone();
     let (names, policies) = load_adapters(&subject)?;
 
     let mut rendered = SuitePrompts::render(&options, stored_run, &suites, &mut text, note)?;
     options.own_rewards = rendered.choose_scorers(&options)?;
+    if !options.is_scored {
+        options.config.reward.clear();
+    }
     let options = &options;
     let prompts = &rendered.prompts;
     let mut caveats = caveats::of_templates(&subject, &suites)?;
     caveats.extend(rendered.caveats);
     let programs = programs_in_use(options);
-    caveats.extend(caveats::of_programs(stored_run, &programs)?);
+    if options.is_scored {
+        caveats.extend(caveats::of_programs(stored_run, &programs)?);
+    }
     for warning in &caveats {
         note(format!("warning: {warning}"));
     }
@@ -53,7 +61,6 @@ pub(super) fn load(
 
     let data = Dataset::to_evaluate(prompts);
     let sizes = rendered.sizes;
-    note(describe(options, &data, &sizes, &names));
     let max_tokens = fit_into_context(options.max_tokens, &text, &data, note)?;
     let adapters = names.iter().zip(&policies);
     let has_rows = prompts.iter().any(|prompt| prompt.row.is_some());
@@ -98,6 +105,18 @@ pub(super) fn load(
     })
 }
 
+/// Removes whatever would require a row to have a reference answer. A reward for tool calls stays, because
+/// it puts a row's tools into its prompt.
+fn make_answers_optional(config: &mut RunConfig) {
+    config
+        .reward
+        .retain(|reward| matches!(reward.kind, RewardKind::ToolCall(_)));
+    config.eval.reward = None;
+    config.sft.steps = 0;
+    config.data.answer = Answers::Any;
+    config.data.balance_labels = false;
+}
+
 /// Returns the names of the adapters, and the adapters in the same order.
 fn load_adapters(subject: &Subject) -> Result<(Vec<String>, Vec<FixedPolicy>), EvalError> {
     let lora = LoraConfig::from(&subject.config.lora);
@@ -121,23 +140,6 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<Suite>, EvalError> {
         file_style: options.prompt,
     };
     Ok(finder.find_all(&options.suites)?)
-}
-
-/// Tells the user how much is going to be sampled, and for which adapters.
-fn describe(
-    options: &EvaluationOptions,
-    data: &Dataset,
-    suites: &[(String, usize)],
-    adapters: &[String],
-) -> String {
-    let counts = suites.iter().map(|(name, count)| format!("{name} {count}"));
-    format!(
-        "{} examples ({}), {} each, for {}",
-        data.held_out_len(),
-        counts.collect::<Vec<_>>().join(", "),
-        table::completions(options.samples),
-        adapters.join(", "),
-    )
 }
 
 /// Returns the measure of the run's own evaluations, if they have the rewards of this one.

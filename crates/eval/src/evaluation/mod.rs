@@ -5,10 +5,15 @@
 //! 2. The coordinator runs one evaluation round per adapter, over the examples of all suites.
 //!    Repeating the command finds the same folder (`stored`), and resumes after a crash.
 //! 3. The results are read from the journal (`report`, with `majority` for voting) and written as
-//!    JSON and Markdown (`table`), with what undermines them (`caveats`).
+//!    JSON and Markdown (`table`), with what undermines them (`caveats`). `completions` writes each
+//!    completion, and the examples that flipped.
+//!
+//! `forecast` stops after the first step, and estimates the second.
 
 pub(crate) mod adapters;
 mod caveats;
+mod completions;
+pub(crate) mod forecast;
 mod load;
 mod majority;
 pub(crate) mod options;
@@ -31,6 +36,8 @@ use tokio::{
 
 use self::load::{LoadedEvaluation, load};
 pub use self::{
+    completions::{COMPLETIONS_FILE, FLIPPED_FILE, is_evaluation_folder},
+    forecast::{EvaluationForecast, forecast},
     options::{EvaluationOptions, RunArgument},
     prompts::SuiteExamples,
     report::{AccuracyChange, AdapterReport, EvaluationReport, SuiteReport},
@@ -56,6 +63,7 @@ pub struct EvaluationPlan {
     /// The names of the adapters, in the order of their evaluations.
     pub names: Vec<String>,
     pub run_measure: Measure,
+    pub is_scored: bool,
 }
 
 /// Runs an evaluation until it finishes, is stopped or fails, reusing the results of earlier
@@ -84,6 +92,7 @@ pub async fn evaluate(
         "opening the model {} (downloaded first if necessary)",
         options.config.model.source
     )));
+    let is_scored = options.is_scored;
     let sender = events.clone();
     let note = move |text| drop(sender.send(RunEvent::Note(text)));
     let LoadedEvaluation {
@@ -92,9 +101,11 @@ pub async fn evaluate(
         examples,
         model_digest,
     } = run_unless_stopped(&mut shutdown, move || load(options, &note)).await?;
+    let _ = events.send(RunEvent::Note(describe(&spec)));
     plan(EvaluationPlan {
         names: spec.names.clone(),
         run_measure: spec.run_measure,
+        is_scored,
     });
 
     let claimed = EvaluationFolder::claim(&run.config)?;
@@ -111,11 +122,28 @@ pub async fn evaluate(
     }
 
     let report = report::read(&folder.join(JOURNAL_FILE), &spec)?;
-    report::write(&folder, &report)?;
+    completions::write(&folder, &spec, &report)?;
+    if is_scored {
+        report::write(&folder, &report)?;
+        completions::write_flipped(&folder, &spec, &report)?;
+    }
     Ok(EvaluationResult {
         report,
         folder,
         stopped_early,
         examples,
     })
+}
+
+/// Tells the user how much is going to be sampled, and for which adapters.
+fn describe(spec: &report::EvaluationSpec) -> String {
+    let suites = spec.suites.iter();
+    let counts = suites.map(|(name, count)| format!("{name} {count}"));
+    format!(
+        "{} examples ({}), {} each, for {}",
+        spec.prompts.len(),
+        counts.collect::<Vec<_>>().join(", "),
+        table::completions(spec.config.eval.samples),
+        spec.names.join(", "),
+    )
 }

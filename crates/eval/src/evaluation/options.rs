@@ -24,6 +24,8 @@ pub struct EvaluationOptions {
     /// Whether to score completions with the run's own rewards instead of the accuracy verifier.
     /// Benchmarks always have the latter.
     pub own_rewards: bool,
+    /// Whether to score the completions at all. Without scores there is no report, and rows need no answers.
+    pub is_scored: bool,
     /// A directory with suites as `NAME.jsonl` or `NAME.parquet`.
     pub suite_dir: Option<PathBuf>,
     /// Whether to download missing suites from the Hugging Face Hub.
@@ -68,6 +70,13 @@ pub enum OptionError {
     GreedySamples,
     #[error("--top-p: must be above 0 and at most 1")]
     TopP,
+    #[error("--no-score: an environment scores its own episodes; omit this flag")]
+    UnscoredEnvironment,
+    #[error(
+        "--no-score: the rows of {0} have choices, which are added to the prompt only if a row has an answer; \
+         give each row a placeholder, such as A"
+    )]
+    ChoicesWithoutAnswers(String),
     #[error("--suite: at least one suite is required")]
     NoSuite,
     #[error("--adapter: at least one adapter is required")]
@@ -95,6 +104,8 @@ impl EvaluationOptions {
             })
         } else if self.limit == Some(0) {
             Err(OptionError::Zero { option: "limit" })
+        } else if !self.is_scored && self.config.has_environment() {
+            Err(OptionError::UnscoredEnvironment)
         } else if self.suites.is_empty() {
             Err(OptionError::NoSuite)
         } else if self.adapters.is_empty() {

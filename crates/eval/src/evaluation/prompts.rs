@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use tina_config::RunConfig;
 use tina_data::{
-    Example, ProgressCallback, Prompt, PromptRenderer,
+    Choices, DataError, Example, ProgressCallback, Prompt, PromptRenderer, Source, first_rows,
+    shows_choices,
     suites::{Suite, SuiteError},
 };
 use tina_model::TextModel;
 use tina_reward::ReferenceAnswer;
 use tina_run::{examples, open::Run};
 
-use super::EvaluationOptions;
+use super::{EvaluationOptions, options::OptionError};
 use crate::EvalError;
 
 /// The suffix added to a suite's name when the suite is sampled without the run's constrained
@@ -103,10 +104,13 @@ impl SuitePrompts {
     ) -> Result<Vec<Prompt>, EvalError> {
         let limit = options.limit.unwrap_or(usize::MAX);
         let rendered = suite.render(&options.config, base_model, limit)?;
+        if !options.is_scored && lacks_choices(suite, &rendered.prompts)? {
+            return Err(OptionError::ChoicesWithoutAnswers(suite.name.clone()).into());
+        }
         let is_benchmark = rendered.prompts.iter().all(|prompt| prompt.is_benchmark);
         if is_benchmark {
             self.benchmarks.push(suite.name.clone());
-        } else if options.own_rewards {
+        } else if options.own_rewards && options.is_scored {
             note(format!(
                 "{} is prompted and scored like the training set; if it is a math benchmark, use --prompt paper",
                 suite.name
@@ -129,17 +133,19 @@ impl SuitePrompts {
     }
 
     /// Returns whether any suite needs the run's rewards. If none does, the answer verifier becomes the
-    /// evaluation's only reward, so that no program or judge has to start.
+    /// evaluation's only reward, so that no program or judge has to start. Without scoring, this returns
+    /// true, so that the verifier isn't added either.
     pub(super) fn choose_scorers(
         &mut self,
         options: &EvaluationOptions,
     ) -> Result<bool, EvalError> {
-        if !options.own_rewards || self.benchmarks.len() == self.sizes.len() {
+        let has_only_benchmarks = self.benchmarks.len() == self.sizes.len();
+        if !options.is_scored || !options.own_rewards || has_only_benchmarks {
             self.benchmarks.clear();
             for prompt in &mut self.prompts {
                 prompt.is_benchmark = false;
             }
-            return Ok(false);
+            return Ok(!options.is_scored);
         }
 
         if let Some(first) = self.benchmarks.first() {
@@ -163,6 +169,25 @@ impl SuitePrompts {
         }));
         self.sizes.push((name, prompts.len()));
     }
+}
+
+/// Whether these are multiple-choice rows whose prompts don't list the choices. The reader recognizes such
+/// rows by their answers, so this asks it about rows that all have the same one.
+fn lacks_choices(suite: &Suite, prompts: &[Prompt]) -> Result<bool, DataError> {
+    const FIELD: &str = "placeholder";
+    let is_bare = |one: &Prompt| one.reference.text().is_empty() && !shows_choices(&one.text);
+    let Some(source) = &suite.source else {
+        return Ok(false);
+    };
+    if !prompts.iter().all(is_bare) {
+        return Ok(false);
+    }
+
+    let mut rows = first_rows(&source.parse::<Source>()?.files()?)?;
+    for row in &mut rows {
+        row.insert(FIELD.to_owned(), 1.into());
+    }
+    Ok(Choices::named_by(&rows, FIELD).is_some())
 }
 
 fn grammar_in_run(prompt: &Prompt, run: &RunConfig) -> String {

@@ -1,11 +1,14 @@
 //! Collects what `tina check --gpu` says about a run, in the shape that `--json` prints.
 
 use serde::Serialize;
+use tina_data::Dataset;
 use tina_model::{GpuSpeed, ModelError};
 use tina_results::forecast::TOLERANCE;
+use tina_reward::RewardKind;
 
 use super::{
     GpuKind,
+    bill::{self, Bill, Cost, EvaluationCost, LimitReached},
     fit::{DeviceFit, GpuRun, gpus},
     layouts::LayoutComparison,
 };
@@ -28,7 +31,7 @@ pub struct GpuEstimate {
     pub warnings: Vec<String>,
 }
 
-/// Evaluations and `data.pass_rate` are left out.
+/// The times of a step are those of one that samples.
 #[derive(Serialize)]
 pub struct RunTime {
     pub mean_prompt_tokens: usize,
@@ -40,15 +43,27 @@ pub struct RunTime {
     pub host_seconds: f64,
     pub is_limited_by_kv_cache: bool,
     pub steps: u64,
+    pub all_steps: Cost,
+    pub evaluations: Option<EvaluationCost>,
+    /// The measurement of `data.pass_rate`, if no earlier run has cached it.
+    pub pass_rates: Option<EvaluationCost>,
+    /// The sum of those three parts, if no limit ends the run.
     pub total_seconds: f64,
-    /// This is `None` if `cost.usd_per_hour` isn't set.
+    /// The prices are `None` if `cost.usd_per_hour` isn't set.
     pub usd: Option<f64>,
+    pub usd_per_hour: Option<f64>,
+    pub limit: Option<LimitReached>,
 }
 
 impl GpuEstimate {
     /// Estimates `given` on GPUs of this kind, with the roles that it has on the CPU moved to the first
     /// one. Layouts are compared for `cards` GPUs, or else for as many as the run uses.
-    pub fn new(given: &GpuRun, gpu: GpuKind, cards: Option<u32>) -> Result<Self, ModelError> {
+    pub fn new(
+        given: &GpuRun,
+        data: Option<&Dataset>,
+        gpu: GpuKind,
+        cards: Option<u32>,
+    ) -> Result<Self, ModelError> {
         let bytes = gpu.memory as usize;
         let placed = given.on_gpus();
         let run = placed.with_resolved_dtype(bytes);
@@ -75,26 +90,46 @@ impl GpuEstimate {
         let Some(speed) = gpu.speed else {
             return Ok(estimate);
         };
-        estimate.time = RunTime::new(&run, bytes, speed)?;
+        estimate.time = RunTime::new(&run, data, bytes, speed)?;
         let cards = cards.unwrap_or(names.len() as u32);
         estimate.comparison = Some(LayoutComparison::new(given, cards, bytes, speed)?);
         estimate.warnings = staleness_warning(&placed, bytes, speed)?
             .into_iter()
             .chain(unmodelled_work(&run))
+            .chain(unpriced_work(&run, data))
             .collect();
         Ok(estimate)
     }
 }
 
 impl RunTime {
-    fn new(run: &GpuRun, bytes: usize, speed: GpuSpeed) -> Result<Option<Self>, ModelError> {
+    fn new(
+        run: &GpuRun,
+        data: Option<&Dataset>,
+        bytes: usize,
+        speed: GpuSpeed,
+    ) -> Result<Option<Self>, ModelError> {
         let Some(estimate) = run.forecast(bytes, speed)? else {
             return Ok(None);
         };
         let forecast = estimate.forecast;
-        let steps = run.config.run.steps;
-        let total_seconds = steps as f64 * forecast.step;
-        let hourly = run.config.cost.usd_per_hour;
+        let config = &run.config;
+        let steps = config.run.steps;
+
+        let job = bill::evaluation_job(run, data);
+        let count = bill::evaluation_count(config, steps);
+        let mut bill = Bill {
+            config,
+            sampled_step: forecast.step,
+            offline_step: sft_step_seconds(run, bytes, speed)?.unwrap_or(forecast.step),
+            evaluations: EvaluationCost::new(run, &job, count, bytes, speed)?,
+            pass_rates: None,
+        };
+        if let Some(job) = bill::pass_rate_job(run, data) {
+            bill.pass_rates = EvaluationCost::new(run, &job, 1, bytes, speed)?;
+        }
+
+        let total = Cost::new(config, bill.total_seconds());
         Ok(Some(Self {
             mean_prompt_tokens: run.mean_prompt,
             median_completion_tokens: run.distribution.median,
@@ -105,10 +140,37 @@ impl RunTime {
             host_seconds: estimate.host,
             is_limited_by_kv_cache: forecast.is_limited_by_kv_cache,
             steps,
-            total_seconds,
-            usd: (hourly > 0.0).then(|| hourly * total_seconds / 3600.0),
+            all_steps: Cost::new(config, bill.steps_seconds()),
+            evaluations: bill.evaluations,
+            pass_rates: bill.pass_rates,
+            total_seconds: total.seconds,
+            usd: total.usd,
+            usd_per_hour: bill::usd_per_hour(config),
+            limit: bill.limit_reached(),
         }))
     }
+}
+
+/// Returns the time to train on one target for each prompt. Targets are assumed to be as long as
+/// completions.
+fn sft_step_seconds(
+    run: &GpuRun,
+    bytes: usize,
+    speed: GpuSpeed,
+) -> Result<Option<f64>, ModelError> {
+    let mut sft = run.clone();
+    sft.teacher = None;
+    let config = &mut sft.config;
+    config.algorithm.completions_per_prompt = 1;
+    config.algorithm.kl_beta = 0.0;
+    let teacher = &mut config.teacher;
+    teacher.source = None;
+    teacher.adapter = None;
+    teacher.system_prompt = None;
+    teacher.top_k = None;
+
+    let estimate = sft.forecast(bytes, speed)?;
+    Ok(estimate.map(|estimate| estimate.forecast.training + estimate.host))
 }
 
 /// Warns if synchronous training on the same GPUs would be faster, or have more accurate weights.
@@ -165,11 +227,28 @@ fn unmodelled_work(run: &GpuRun) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if run.config.stage_schedule().offline_steps() > 0 {
-        warnings.push(
-            "SFT steps are timed like RL steps, although they sample nothing, so the total is too high"
-                .to_owned(),
-        );
-    }
     warnings
+}
+
+/// Names what the run pays for, but the total lacks.
+fn unpriced_work(run: &GpuRun, data: Option<&Dataset>) -> Option<String> {
+    let config = &run.config;
+    let mut parts = Vec::new();
+    if data.is_none() && !config.eval.suites.is_empty() {
+        parts.push("eval.suites, whose files couldn't be read");
+    }
+    if data.is_none() && config.data.pass_rate.is_some() {
+        parts.push("data.pass_rate, because the dataset couldn't be read");
+    }
+    if config.algorithm.max_resamples > 0 {
+        parts.push("the groups that dynamic sampling replaces");
+    }
+    let mut rewards = config.reward.iter();
+    if rewards.any(|reward| matches!(reward.kind, RewardKind::LlmJudge(_))) {
+        parts.push("the time and the fees of LLM judges");
+    }
+    if parts.is_empty() {
+        return None;
+    }
+    Some(format!("the total leaves out {}", parts.join("; and ")))
 }

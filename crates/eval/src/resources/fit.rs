@@ -178,6 +178,15 @@ impl GpuRun {
         total: usize,
         speed: GpuSpeed,
     ) -> Result<Option<GpuForecast>, ModelError> {
+        let Some(cluster) = self.cluster(total)? else {
+            return Ok(None);
+        };
+        let run = self.with_resolved_micro_batch(total)?;
+        GpuForecast::new(&run, &cluster, total, speed).map(Some)
+    }
+
+    /// Describes the run's processes on GPUs with `total` bytes each. Returns `None` if they don't fit.
+    pub(super) fn cluster(&self, total: usize) -> Result<Option<Cluster>, ModelError> {
         let mut cluster = Cluster::from_config(&self.config);
         for device in gpus(&self.config) {
             let plan = self.plan(device)?;
@@ -190,8 +199,7 @@ impl GpuRun {
                 cluster.kv_tokens = cluster.kv_tokens.min(tokens);
             }
         }
-        let run = self.with_resolved_micro_batch(total)?;
-        GpuForecast::new(&run, &cluster, total, speed).map(Some)
+        Ok(Some(cluster))
     }
 
     /// Estimates the peak memory of `device`, if every completion has the assumed length. Returns

@@ -70,28 +70,10 @@ impl GpuForecast {
         let lengths = forecast::Lengths::from_distribution(run.distribution, prompt, completions);
 
         let lora = LoraConfig::from(&config.lora);
-        let policy = Roofline {
-            model: &run.model,
-            dtype: config.model.dtype,
-            lora: Some(&lora),
-            has_dropout: config.lora.dropout > 0.0,
-            speed: GpuSpeed {
-                bandwidth: EFFICIENCY * peak.bandwidth,
-                flops: EFFICIENCY * peak.flops,
-            },
-        };
+        let policy = policy_on_gpu(run, &lora, peak);
         let host = HostWork::new(run, cluster, total, completions * lengths.mean);
 
-        let decoder = Roofline {
-            speed: GpuSpeed {
-                bandwidth: DECODING_BANDWIDTH_SHARE * peak.bandwidth,
-                ..policy.speed
-            },
-            ..policy
-        };
-        let mut sampling = decoding_cost(&decoder, prompt + lengths.mean_position());
-        sampling.overhead_seconds += host::PASS_SECONDS;
-        sampling.token_seconds += host::TOKEN_SECONDS;
+        let sampling = sampling_cost(&policy, &lengths, peak);
         let mut training = training_cost(run, &policy, &lengths, total)?;
         training.host_seconds = host.update;
 
@@ -108,6 +90,76 @@ impl GpuForecast {
             host: host.update + host.adapter_sync,
         })
     }
+}
+
+/// Completions that are sampled without a training step, as in an evaluation.
+pub(crate) struct SamplingJob {
+    pub(super) prompts: u64,
+    pub(super) samples: u32,
+    pub(super) mean_prompt: f64,
+    pub(super) distribution: LogNormal,
+}
+
+impl SamplingJob {
+    pub(super) fn completions(&self) -> u64 {
+        self.prompts * u64::from(self.samples)
+    }
+
+    pub(super) fn lengths(&self) -> forecast::Lengths {
+        let completions = self.completions() as f64;
+        forecast::Lengths::from_distribution(self.distribution, self.mean_prompt, completions)
+    }
+
+    /// The job is a synchronous step without training. A pipeline doesn't hide it, because the learner
+    /// waits for an evaluation.
+    pub(super) fn seconds(&self, run: &GpuRun, cluster: &Cluster, peak: GpuSpeed) -> f64 {
+        let lengths = self.lengths();
+        let lora = LoraConfig::from(&run.config.lora);
+        let work = StepWork {
+            completions: self.completions() as f64,
+            completions_per_prompt: self.samples.into(),
+            lengths,
+            sampling: sampling_cost(&policy_on_gpu(run, &lora, peak), &lengths, peak),
+            training: TrainingCost::default(),
+            handover_seconds: 0.0,
+        };
+        let synchronous = Cluster {
+            staleness: 0,
+            ..*cluster
+        };
+        Forecast::new(&work, &synchronous).step
+    }
+}
+
+fn policy_on_gpu<'a>(run: &'a GpuRun, lora: &'a LoraConfig, peak: GpuSpeed) -> Roofline<'a> {
+    Roofline {
+        model: &run.model,
+        dtype: run.config.model.dtype,
+        lora: Some(lora),
+        has_dropout: run.config.lora.dropout > 0.0,
+        speed: GpuSpeed {
+            bandwidth: EFFICIENCY * peak.bandwidth,
+            flops: EFFICIENCY * peak.flops,
+        },
+    }
+}
+
+fn sampling_cost(
+    policy: &Roofline<'_>,
+    lengths: &forecast::Lengths,
+    peak: GpuSpeed,
+) -> SamplingCost {
+    let decoder = Roofline {
+        speed: GpuSpeed {
+            bandwidth: DECODING_BANDWIDTH_SHARE * peak.bandwidth,
+            ..policy.speed
+        },
+        ..*policy
+    };
+    let mut cost = decoding_cost(&decoder, lengths.prompt + lengths.mean_position());
+    cost.overhead_seconds += host::PASS_SECONDS;
+    cost.token_seconds += host::TOKEN_SECONDS;
+    cost
 }
 
 /// Splits the time of a pass into reading the weights, each row's own traffic, and the arithmetic that

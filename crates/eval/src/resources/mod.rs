@@ -5,9 +5,11 @@
 //! - `fit` says whether a [`GpuRun`] fits in GPU memory, and `remedy` which settings would make it fit.
 //! - `forecast` derives the time of a step from a GPU's speed, which [`GpuKind`] knows by name.
 //!   `roofline` has the time of the kernels, and `host` that of the host.
+//! - `bill` adds up the steps and the evaluations, and applies the limits of time and cost.
 //! - `layouts` compares the ways to place the learner and the workers on several GPUs.
 //! - `disk` estimates the size of the run's folder.
 
+mod bill;
 mod disk;
 mod estimate;
 mod fit;
@@ -19,7 +21,9 @@ mod roofline;
 
 pub use tina_model::GpuKind;
 
+pub(crate) use self::bill::{evaluation_job, usd_per_hour};
 pub use self::{
+    bill::{Cost, EvaluationCost, LimitReached},
     disk::DiskUse,
     estimate::{GpuEstimate, RunTime},
     fit::{DeviceFit, GpuRun, gpus},

@@ -63,7 +63,7 @@ pub struct SamplingCost {
     pub token_seconds: f64,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct TrainingCost {
     /// The time of all micro-batches on one rank.
     pub compute_seconds: f64,
