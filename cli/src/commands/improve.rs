@@ -6,7 +6,7 @@ use tina_improve::{ImproveOptions, Improvement, ImprovementReport, TrainablePoli
 use tina_model::{AdapterFolder, OpenedModel};
 use tina_run::{
     folder::{self, ADAPTERS, LockHolder},
-    improvement::undo_improvement,
+    improvement::{save_report, undo_improvement},
     open::Run,
 };
 
@@ -62,13 +62,17 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         improve(args, &run).await?
     };
 
+    let json = serde_json::to_string(&report)?;
+    if let Err(error) = save_report(&folder, &json) {
+        eprintln!("warning: the report can't be saved for the dashboard: {error}");
+    }
     let config = open()?.config().clone();
     if let Err(error) = tina_run_store::save_idle_run(&config, &folder).await {
         eprintln!("warning: the improvement and the corrections are only on this machine: {error}");
     }
 
     if args.json {
-        println!("{}", serde_json::to_string(&report)?);
+        println!("{json}");
     } else {
         print!("{}", table(&report));
     }

@@ -108,7 +108,8 @@ impl RunDashboard {
             let token = self.token.as_ref().map(PortToken::text);
             Ok(serve(runs, &self.options, token).await?.0)
         };
-        let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
+        let name = run_dir.file_name().unwrap_or_default();
+        let name = String::from_iter(form_urlencoded::byte_serialize(name.as_encoded_bytes()));
         match serve().await {
             Ok(url) => format!("dashboard: {url}/#run={name}{}", self.token_hint()),
             Err(error) => format!("the dashboard can't be served: {error}"),

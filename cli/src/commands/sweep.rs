@@ -1,14 +1,12 @@
 //! `tina sweep`: trains a run for each combination of settings and seeds with [`tina_sweep`], and
-//! prints the `table` that compares them.
-
-mod table;
+//! prints the table that compares them.
 
 use std::path::PathBuf;
 
 use tina_base::{device::DeviceName, shell, threads};
 use tina_results::words;
 use tina_run::StopRequests;
-use tina_sweep::{Plan, SweepOptions, grid::Axis};
+use tina_sweep::{Plan, Report, SweepOptions, grid::Axis};
 use tokio::sync::watch;
 
 use super::data::print_note;
@@ -73,7 +71,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         words::count(plan.setting_count() as u64, "setting"),
         plan.parallel_runs(),
         invocation::program(),
-        shown.display()
+        shell::argument(&shown.to_string_lossy())
     );
 
     let (requests, stops) = watch::channel(StopRequests::default());
@@ -82,7 +80,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
-        print!("\n{}", table::text(&report));
+        print!("\n{}", text(&report));
     }
 
     if stops.borrow().any() {
@@ -99,4 +97,24 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
             Err(format!("{runs} failed; repeating the command tries again").into())
         }
     }
+}
+
+fn text(report: &Report) -> String {
+    let table = report.table();
+    let mut rows = vec![table.head];
+    rows.extend(table.rows.into_iter().map(|row| row.cells));
+
+    let mut lines = vec![format!("{}:", table.title)];
+    lines.extend(words::columns(&rows));
+    lines.push(String::new());
+    lines.extend(table.remarks);
+    if let Some(config) = &report.winner_config {
+        let path = shell::short_path(config).display().to_string();
+        let (label, tina) = (&report.settings[0].label, invocation::program());
+        lines.push(format!(
+            "To repeat the best setting, {label}:\n  {tina} up {}",
+            shell::argument(&path)
+        ));
+    }
+    lines.join("\n") + "\n"
 }

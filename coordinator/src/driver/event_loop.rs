@@ -9,7 +9,7 @@
 //! operator and of the stop policy, and ends the run. `step` sends a step's batch to the learner and records
 //! it, and `replay` sends a recorded one again.
 //! `advantages` calls the user's advantage function. `scaling` starts and ends local workers.
-//! `update` changes the run's settings, and `reload` its programs.
+//! `update` changes the run's settings, and `reload` its programs. `stall` notices the loop's own pauses.
 //! `setup` starts the components of a training run or an evaluation. `evaluation` records its results.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
@@ -25,6 +25,7 @@ mod replay;
 mod scaling;
 mod scoring;
 mod setup;
+mod stall;
 mod step;
 mod update;
 
@@ -151,6 +152,7 @@ pub(super) struct EventLoop {
     program_watch: ProgramWatch,
     failures: FailureTracker,
     controls: Controls,
+    stalls: stall::StallWatch,
     tokenizer: Arc<Tokenizer>,
     /// The tokens that the model's context has left after the longest prompt.
     max_tokens_limit: u32,
@@ -183,6 +185,8 @@ impl EventLoop {
 
         // The loop still has to see a request to stop, so this gets a copy of the receiver.
         self.prepare_scoring(shutdown.clone()).await;
+        // There were no ticks so far.
+        self.stalls = stall::StallWatch::default();
         self.consult_stop_policy(StopPolicy::at_start);
 
         loop {
@@ -350,6 +354,7 @@ impl EventLoop {
         let mut commands = Vec::new();
         while let Some(event) = self.pending.pop_front() {
             let now = self.reporter.now();
+            self.notice_stall(now);
             self.scheduler.handle(now, event, &mut commands);
             // A process should have its threads before it gets the work.
             self.processes

@@ -165,9 +165,9 @@ impl Reporter {
     /// Stores a warning for `tina status` and the dashboard.
     pub(super) fn keep_warning(&mut self, text: &str) {
         let step = self.tail.last().map_or(0, |record| record.step);
-        let line = format!("after step {step}: {}", text.replace('\n', " "));
-        messages::record_warning(self.shared.spec.run_dir.as_ref(), &line);
-        self.warnings.push(line);
+        let warning = format!("after step {step}: {text}");
+        messages::record_warning(self.shared.spec.run_dir.as_ref(), &warning);
+        self.warnings.push(messages::as_line(&warning));
         if self.warnings.len() > messages::SHOWN_WARNINGS {
             self.warnings.remove(0);
         }

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     fs, io,
-    ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
@@ -17,41 +16,31 @@ use tina_config::{AdapterName, RunConfig, differing_settings};
 use tina_metrics::json;
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
-use tina_reply::ReplyFormat;
 use tina_results::{
     advice::{
         bottleneck::bottleneck,
-        notes::{Audience, LOOK_BACK, notes_for},
+        notes::{Audience, LOOK_BACK},
     },
     answers::{labels_text, sources_text},
     measure::Measure,
-    questions,
-    suites::{held_out_groups, suite_groups},
     summary::best_step,
     task_metrics,
     unscored::is_unscored_eval,
 };
-use tina_run::open::{Origin, find_adapter, parse_stored_config};
 use tina_run::{
     EndReason, RunLifecycle,
-    attempt::{end_reason, journal_age},
-    corrections::count_corrections,
-    folder::{
-        ADAPTERS, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, LOCK, TOKENIZER_FILE, end_of_log,
-    },
-    improvement::{ImproveProgress, current_improvement},
-    journal::{JournalReader, PromptRow},
-    messages, public,
+    attempt::journal_age,
+    folder::{JOURNAL_FILE, LOCK, TOKENIZER_FILE},
+    improvement::last_report,
+    public,
 };
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    DashboardError, completions, early_accuracy, episode::task_text, examples, metrics, notes,
-    timeline, training_prompts,
+    DashboardError, comparison, completions, corrections, early_accuracy, examples, logs,
+    markers::markers, metrics, notes, open_run::OpenRun, stages::stages, timeline,
+    training_prompts, workers::WorkerHistories,
 };
-
-/// How many bytes of a log are shown, counted from its end.
-const LOG_TAIL_BYTES: u64 = 200_000;
 
 /// An open dashboard asks for its run within this time, even from a background tab, whose timers
 /// are late (`POLL_INTERVAL_MS` in `web/page.js`).
@@ -82,6 +71,7 @@ pub struct Runs {
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
     /// The tokenizer that was loaded last, and the id of its run.
     tokenizer: Arc<Mutex<Option<(String, Tokenizer)>>>,
+    workers: Arc<WorkerHistories>,
     /// When a client last asked for a run.
     polled_at: watch::Sender<Option<Instant>>,
     audience: Audience,
@@ -99,32 +89,14 @@ pub struct RunListEntry {
     pub accuracy: Option<f64>,
     /// The mean reward of the newest evaluation, if the run's reward is graded.
     pub reward: Option<f64>,
+    /// The step after which that evaluation was made.
+    pub evaluated_step: Option<u64>,
+    pub is_in_sweep: bool,
     /// The seconds since the run last wrote to its database (the journal).
     pub age: f64,
     pub error: Option<String>,
     /// The run's values of the config keys in which the folder's runs differ.
     pub settings: BTreeMap<String, String>,
-}
-
-/// An open run folder, with its config and its journal (the database of steps and completions).
-pub(crate) struct OpenRun {
-    pub(crate) folder: PathBuf,
-    pub(crate) name: String,
-    pub(crate) reader: JournalReader,
-    /// The run's config, or `None` if its file is gone or comes from another version of this
-    /// program.
-    pub(crate) config: Option<RunConfig>,
-    pub(crate) audience: Audience,
-}
-
-impl OpenRun {
-    /// A damaged record of the run's inputs mustn't hide its completions, so that gives the default.
-    pub(crate) fn reply_format(&self) -> ReplyFormat {
-        let origin = Origin::read(&self.reader).ok().flatten();
-        origin
-            .map(|origin| origin.reply_format())
-            .unwrap_or_default()
-    }
 }
 
 impl Runs {
@@ -142,6 +114,7 @@ impl Runs {
             adapter: AdapterName::DEFAULT,
             now: None,
             tokenizer: Arc::default(),
+            workers: Arc::default(),
             polled_at: watch::Sender::default(),
             audience: Audience::Operator,
         };
@@ -204,20 +177,12 @@ impl Runs {
         };
         Ok(match *path {
             ["runs"] => serde_json::to_string(&self.list()?),
+            ["comparison"] => serde_json::to_string(&comparison::tables(self)?),
             ["run", run, after] => {
                 self.polled_at.send_replace(Some(Instant::now()));
-                let mut answer = self.run(run, number(after)?)?;
-                if let Some(api) = self.api {
-                    answer["api"] = json!(api);
-                    let folder = self.folder_of(run)?;
-                    answer["adapter"] = self.adapter.to_string().into();
-                    answer["links"] = json!(linked_adapters(&folder));
-                    answer["corrections"] = count_corrections(&folder).into();
-                    answer["improving"] = ImproveProgress::read(&folder).into();
-                    answer["improvement"] = current_improvement(&folder.join(ADAPTERS)).into();
-                }
-                serde_json::to_string(&answer)
+                serde_json::to_string(&self.run(run, number(after)?)?)
             }
+            ["improvement", run] => serde_json::to_string(&last_report(&self.folder_of(run)?)),
             ["problems", run] => {
                 serde_json::to_string(&examples::example_results(&self.find(run)?)?)
             }
@@ -234,6 +199,13 @@ impl Runs {
                 let groups = run.groups(round, purpose.strip_prefix(SUITE_PREFIX))?;
                 serde_json::to_string(&completions::batch(&run, round, groups, tokenizer)?)
             }
+            ["group", run, step, group] => {
+                let (round, group) = (round("train", step)?, number(group)? as u32);
+                let run = self.find(run)?;
+                let tokenizer = || self.tokenizer(&run);
+                let groups = group..group.saturating_add(1);
+                serde_json::to_string(&completions::batch(&run, round, groups, tokenizer)?)
+            }
             ["tokens", run, purpose, step, group] => {
                 let group = round(purpose, step)?.group(number(group)? as u32);
                 let run = self.find(run)?;
@@ -243,11 +215,11 @@ impl Runs {
             ["timeline", run, step] => {
                 serde_json::to_string(&timeline::lanes(&self.find(run)?.reader, number(step)?)?)
             }
-            ["log", run, file] => {
+            ["log", run, file, offset] => {
                 let run = self.find(run)?;
                 let file = run.logs().into_iter().find(|log| log == file);
                 let path = run.folder.join("logs").join(file.ok_or_else(unknown)?);
-                serde_json::to_string(&end_of(&path)?)
+                serde_json::to_string(&logs::after(&path, number(offset)?)?)
             }
             _ => return Err(unknown()),
         }?)
@@ -288,13 +260,23 @@ impl Runs {
         Ok(runs)
     }
 
-    fn find(&self, name: &str) -> Result<OpenRun, DashboardError> {
-        OpenRun::open(name.to_owned(), self.folder_of(name)?, self.audience)
+    pub(crate) fn find(&self, name: &str) -> Result<OpenRun, DashboardError> {
+        self.open_run(name, self.folder_of(name)?)
+    }
+
+    pub(crate) fn open_run(&self, name: &str, folder: PathBuf) -> Result<OpenRun, DashboardError> {
+        OpenRun::open(name.to_owned(), folder, self.audience)
+    }
+
+    /// Returns the folder of the sweep that a run belongs to, if the whole sweep is shown.
+    pub(crate) fn sweep_of<'a>(&self, run_dir: &'a Path) -> Option<&'a Path> {
+        let parent = run_dir.parent()?;
+        (run_dir != self.folder && parent.join(LOCK).exists()).then_some(parent)
     }
 
     pub fn list(&self) -> Result<Vec<RunListEntry>, DashboardError> {
         let read = |name: &str, folder: PathBuf| -> Result<_, DashboardError> {
-            let run = OpenRun::open(name.to_owned(), folder, self.audience)?;
+            let run = self.open_run(name, folder)?;
             let done = run.reader.steps_done()?;
             let end = run.end()?;
             let newest = run
@@ -308,6 +290,7 @@ impl Runs {
                 done,
                 planned: run.planned(),
                 accuracy: newest.as_ref().map(|eval| eval.accuracy),
+                evaluated_step: newest.as_ref().map(|eval| eval.step),
                 reward: newest.and_then(|eval| Some(eval.reward?.mean)),
                 ..RunListEntry::default()
             };
@@ -316,13 +299,19 @@ impl Runs {
         let (mut entries, mut configs) = (Vec::new(), Vec::new());
         for (name, folder) in self.folders()? {
             let age = journal_age(&folder).as_secs_f64();
+            let is_in_sweep = self.sweep_of(&folder).is_some();
             let (mut entry, mut config) = (RunListEntry::default(), None);
             match read(&name, folder) {
                 Ok(found) => (entry, config) = found,
                 Err(error) => entry.error = Some(error.to_string()),
             }
             configs.extend(config.map(|config| (entries.len(), config)));
-            entries.push(RunListEntry { name, age, ..entry });
+            entries.push(RunListEntry {
+                name,
+                is_in_sweep,
+                age,
+                ..entry
+            });
         }
         let settings = differing_settings(&configs.iter().map(|(_, config)| config).collect_vec());
         for ((at, _), settings) in configs.iter().zip(settings) {
@@ -343,8 +332,15 @@ impl Runs {
         let counters = reader.counters()?;
         let notes = run.notes(end.as_ref(), done, &steps, &evals);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
-        let forks = reader.forks()?.into_iter().map(public::fork).collect_vec();
+        let now = self.live_status(&run)?;
+        let forks = reader.forks()?;
         let changes = public::changes(reader, &run.folder)?;
+        let stages = stages(&run, done);
+        let events = now.as_ref().map_or(&[][..], |now| &now.events);
+        let worker_changes = self.workers.changes(&run, &steps, &forks, events)?;
+        let markers = markers(&stages, &forks, &changes, &worker_changes);
+
+        let forks = forks.into_iter().map(public::fork).collect_vec();
         let mut about = json!({"config": run.keys(), "logs": run.logs(), "forks": forks});
         if after == 0 {
             about["turn"] = notes::transition(&steps, config).into();
@@ -355,17 +351,10 @@ impl Runs {
         let (measure, best) = (Measure::for_run(&evals), best_step(&evals));
         steps.retain(|step| step.step > after);
         early_accuracy::fill(&mut steps);
-        let run_id = reader.run_id()?;
-        let now = self.now.as_ref().map(|now| now.borrow().clone());
-        let now = now.filter(|now| run.is_described_by(now, &run_id));
-        let now = now.map(|now| v1::RunStatus {
-            tail: Vec::new(),
-            evals: Vec::new(),
-            ..v1::RunStatus::clone(&now)
-        });
+
         let mut answer = json!({
             "name": run.name,
-            "run_id": run_id,
+            "run_id": reader.run_id()?,
             "state": lifecycle(end.as_ref()),
             "end": end.as_ref().map(EndReason::to_wire),
             "done": done,
@@ -379,10 +368,14 @@ impl Runs {
             "steps": Value::from_iter(steps.iter().map(json::step)),
             "evals": Value::from_iter(evals.iter().map(json::eval)),
             "changes": changes,
+            "stages": stages,
+            "worker_changes": worker_changes,
+            "markers": markers,
             "best": best,
             "measure": measure,
             "has_accuracy": measure.has_accuracy(),
             "is_pure_distillation": config.is_some_and(|config| config.is_pure_distillation()),
+            "has_environment": config.is_some_and(RunConfig::has_environment),
             "notes": notes,
             "now": now,
             "about": about,
@@ -390,7 +383,24 @@ impl Runs {
         if let Some(latest) = evals.last() {
             add_details(&mut answer, latest, measure);
         }
+        if let Some(api) = self.api {
+            answer["api"] = json!(api);
+            answer["adapter"] = self.adapter.to_string().into();
+            corrections::add_state(&mut answer, &run, lifecycle(end.as_ref()));
+        }
         Ok(answer)
+    }
+
+    /// Returns the status of the run's coordinator, if that is in this process.
+    fn live_status(&self, run: &OpenRun) -> Result<Option<v1::RunStatus>, DashboardError> {
+        let run_id = run.reader.run_id()?;
+        let now = self.now.as_ref().map(|now| now.borrow().clone());
+        let now = now.filter(|now| run.is_described_by(now, &run_id));
+        Ok(now.map(|now| v1::RunStatus {
+            tail: Vec::new(),
+            evals: Vec::new(),
+            ..v1::RunStatus::clone(&now)
+        }))
     }
 
     fn tokenizer(&self, run: &OpenRun) -> Result<Tokenizer, DashboardError> {
@@ -412,23 +422,6 @@ impl Runs {
     }
 }
 
-/// Says what `best` and `latest` stand for, such as `step 5`.
-fn linked_adapters(folder: &Path) -> BTreeMap<&'static str, String> {
-    let mut links = BTreeMap::new();
-    for link in ["best", "latest"] {
-        let Ok(adapter) = find_adapter(link, folder) else {
-            continue;
-        };
-        let name = adapter.folder.file_name().unwrap_or_default();
-        let meaning = match adapter.step {
-            Some(step) => format!("step {step}"),
-            None => name.to_string_lossy().into_owned(),
-        };
-        links.insert(link, meaning);
-    }
-    links
-}
-
 /// Adds an evaluation's accuracy per label and per dataset, and the metrics of its task.
 fn add_details(answer: &mut Value, eval: &v1::EvalRecord, measure: Measure) {
     if measure.has_accuracy() && !is_unscored_eval(eval) {
@@ -444,142 +437,6 @@ fn add_details(answer: &mut Value, eval: &v1::EvalRecord, measure: Measure) {
         let title =
             |metric: &v1::TaskMetric| json!([metric.name, task_metrics::title(&metric.name)]);
         answer["metric_titles"] = task_metrics::overall(&eval.metrics).map(title).collect();
-    }
-}
-
-impl OpenRun {
-    fn open(name: String, folder: PathBuf, audience: Audience) -> Result<Self, DashboardError> {
-        let reader = JournalReader::open(&folder.join(JOURNAL_FILE))?;
-        let config = fs::read_to_string(folder.join(CONFIG_FILE)).ok();
-        Ok(Self {
-            name,
-            reader: reader.ok_or_else(|| DashboardError::NoRun(folder.clone()))?,
-            config: config.and_then(|text| parse_stored_config(&text, &folder).ok()),
-            folder,
-            audience,
-        })
-    }
-
-    /// Returns the numbers of a step's groups, of an evaluation's held-out ones, or of one suite's.
-    fn groups(&self, round: RoundId, suite: Option<&str>) -> Result<Range<u32>, DashboardError> {
-        let mut evals = self.reader.evals()?.into_iter();
-        let eval = evals
-            .find(|eval| RoundId::eval(eval.step) == round)
-            .unwrap_or_default();
-        let Some(name) = suite else {
-            return Ok(held_out_groups(&eval));
-        };
-        let found = eval.suites.iter().find(|suite| suite.name == name);
-        Ok(found.map(suite_groups).unwrap_or_default())
-    }
-
-    /// Returns the prompts of one training step or evaluation (a round). Each prompt is paired with
-    /// a short form that omits the text common to all the prompts. An environment's task is
-    /// formatted with one line per field.
-    pub(crate) fn prompts(
-        &self,
-        round: RoundId,
-        groups: Range<u32>,
-    ) -> Result<Vec<(PromptRow, String)>, DashboardError> {
-        let mut prompts = self.reader.prompts(round)?;
-        prompts.retain(|prompt| groups.contains(&prompt.group.number()));
-        if self.config.as_ref().is_some_and(RunConfig::has_environment) {
-            for prompt in &mut prompts {
-                prompt.text = task_text(&prompt.text);
-            }
-        }
-        let questions = questions(&prompts.iter().map(|prompt| &*prompt.text).collect_vec());
-        Ok(prompts.into_iter().zip(questions).collect())
-    }
-
-    /// Returns the notes for the dashboard's header: how the run ended, diagnostics and warnings.
-    fn notes(
-        &self,
-        end: Option<&EndReason>,
-        done: u64,
-        steps: &[tina_metrics::StepRecord],
-        evals: &[v1::EvalRecord],
-    ) -> Vec<String> {
-        let (config, audience) = (self.config.as_ref(), self.audience);
-        let last_log_line = match audience {
-            Audience::Operator => self.last_log_line(),
-            Audience::Public => None,
-        };
-        let end = end.and_then(|end| notes::early_end(end, done, self.planned(), last_log_line));
-        let no_config = config.is_none().then(|| {
-            "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
-        });
-        let mut notes: Vec<String> = end.into_iter().chain(no_config).collect();
-        notes.extend(notes_for(audience, steps, evals, config));
-
-        let warnings = messages::warnings(&self.folder);
-        if audience == Audience::Operator {
-            notes.extend(warnings.iter().map(|warning| format!("Warning {warning}")));
-        } else if !warnings.is_empty() {
-            notes.push(public::warnings_note());
-        }
-
-        // Filtering the training set by pass rate shifts every training curve, so the dashboard
-        // shows a note about it.
-        if config.is_some_and(|config| config.data.pass_rate.is_some()) {
-            let problems = fs::read_to_string(self.folder.join(DATASET_SUMMARY_FILE));
-            if let Ok(mut text) = problems {
-                // The lines after the counts name files.
-                if audience == Audience::Public {
-                    text.truncate(text.find('\n').unwrap_or(text.len()));
-                }
-                notes.push(format!("Dataset: {text}."));
-            }
-        }
-        notes
-    }
-
-    fn planned(&self) -> Option<u64> {
-        let steps = self.config.as_ref().map(|config| config.run.steps);
-        steps.filter(|steps| *steps > 0)
-    }
-
-    /// Returns why the run ended, or `None` while it is in progress.
-    fn end(&self) -> Result<Option<EndReason>, DashboardError> {
-        let end = end_reason(&self.folder, &self.reader, self.config.as_ref())?;
-        Ok(match self.audience {
-            Audience::Operator => end,
-            Audience::Public => end.as_ref().map(public::end),
-        })
-    }
-
-    /// Whether a coordinator's status is that of this folder. A copy has the same id.
-    fn is_described_by(&self, status: &v1::RunStatus, run_id: &str) -> bool {
-        let folder = self.folder.canonicalize();
-        status.run_id == run_id && folder.is_ok_and(|folder| folder == Path::new(&status.run_dir))
-    }
-
-    /// Every audience gets the public values, because a reader's token must not reveal API keys.
-    fn keys(&self) -> Vec<Value> {
-        let keys = self.config.iter().flat_map(RunConfig::public_keys);
-        keys.map(|key| {
-            json!({"key": key.key, "value": key.value, "default": key.default, "changed": key.changed})
-        })
-        .collect()
-    }
-
-    fn logs(&self) -> Vec<String> {
-        let entries = fs::read_dir(self.folder.join("logs")).into_iter().flatten();
-        let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let logs = names.filter(|name| name.ends_with(".log"));
-        logs.sorted().collect()
-    }
-
-    /// Returns the last line of the coordinator's log, unless its level is too low to explain why
-    /// the run ended.
-    fn last_log_line(&self) -> Option<String> {
-        let text = end_of(&self.folder.join("logs/coordinator.log")).ok()?;
-        // An INFO or DEBUG line doesn't explain why the run ended.
-        let is_usual = |line: &&str| line.contains(" INFO ") || line.contains(" DEBUG ");
-        text.lines()
-            .rfind(|line| !line.trim().is_empty())
-            .filter(|line| !is_usual(line))
-            .map(str::to_owned)
     }
 }
 
@@ -602,11 +459,4 @@ fn is_run(folder: &Path) -> bool {
 
 fn lifecycle(end: Option<&EndReason>) -> RunLifecycle {
     end.map_or(RunLifecycle::Running, EndReason::state)
-}
-
-fn end_of(path: &Path) -> Result<String, DashboardError> {
-    end_of_log(path, LOG_TAIL_BYTES).map_err(|source| DashboardError::File {
-        path: path.to_owned(),
-        source,
-    })
 }

@@ -14,8 +14,9 @@ use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
 
 use crate::{
     DashboardError,
-    api::OpenRun,
     episode::{Episode, EpisodeReader},
+    open_run::OpenRun,
+    targets::{ShownTarget, targets},
 };
 
 #[derive(Serialize)]
@@ -30,6 +31,8 @@ pub(crate) struct ShownGroup {
     /// Whether dynamic sampling replaced the group, so that it wasn't trained on.
     replaced: bool,
     samples: Vec<ShownSample>,
+    /// A step of SFT on existing targets has this in place of samples.
+    target: Option<ShownTarget>,
 }
 
 #[derive(Serialize)]
@@ -88,12 +91,12 @@ pub(crate) struct ShownTokens {
 }
 
 /// Returns the groups of completions recorded so far for one training step or evaluation (a round).
-/// `tokenizer` is called only if the completions are episodes in an environment.
+/// `tokenizer` is called only for episodes and for SFT targets.
 pub(crate) fn batch(
     run: &OpenRun,
     round: RoundId,
     numbers: Range<u32>,
-    tokenizer: impl FnOnce() -> Result<Tokenizer, DashboardError>,
+    tokenizer: impl Fn() -> Result<Tokenizer, DashboardError>,
 ) -> Result<Vec<ShownGroup>, DashboardError> {
     let prompts = run.prompts(round, numbers.clone())?;
     let advantages = advantages(run, round)?;
@@ -101,16 +104,13 @@ pub(crate) fn batch(
         .config
         .as_ref()
         .and_then(|config| config.eval_verifier());
-    let reasoning = run
-        .config
-        .as_ref()
-        .map(|config| config.reasoning_mode())
-        .unwrap_or_default();
+    let reasoning = run.reasoning_mode();
     let format = run.reply_format();
     let scored = run.reader.completions_of(round, numbers)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
+    let mut targets = targets(run, round, &tokenizer)?;
     let tokenizer = has_episodes.then(tokenizer).transpose()?;
-    let mut episodes = tokenizer.map(EpisodeReader::new);
+    let mut episodes = tokenizer.map(|tokenizer| EpisodeReader::new(tokenizer, reasoning));
     let mut groups: Vec<ShownGroup> = Vec::new();
     for (prompt, question) in prompts {
         let reference = ReferenceAnswer::read(&prompt.reference);
@@ -141,13 +141,14 @@ pub(crate) fn batch(
             problem: prompt.example_id,
             question,
             samples: samples.collect::<Result<_, ModelError>>()?,
+            target: targets.remove(&prompt.group),
             prompt: prompt.text,
             reference: display_reference(&prompt.reference).into_owned(),
         });
     }
     // Hide only the groups that have no completions. A group that was replaced by another prompt's
     // group is still shown, although it wasn't trained on.
-    groups.retain(|group| !group.samples.is_empty());
+    groups.retain(|group| !group.samples.is_empty() || group.target.is_some());
     Ok(groups)
 }
 

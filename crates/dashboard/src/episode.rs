@@ -7,6 +7,7 @@ use serde_json::Value;
 use tina_chat::KeptMarkers;
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1;
+use tina_reply::{ParsedReply, ReasoningMode};
 
 /// The conversations of an episode. Each model response belongs to exactly one of them.
 #[derive(Serialize)]
@@ -21,6 +22,8 @@ pub(crate) struct Episode {
 struct TranscriptTurn {
     read: Vec<TranscriptMessage>,
     said: String,
+    /// The names of the tools that the response calls. A malformed or unfinished call is only text.
+    calls: Vec<String>,
     tokens: u32,
 }
 
@@ -35,14 +38,18 @@ struct TranscriptMessage {
 /// Turns the tokens of episodes into text.
 pub(crate) struct EpisodeReader {
     tokenizer: Tokenizer,
+    reasoning: ReasoningMode,
     /// Caches whether each token id is a special token.
     special: HashMap<u32, bool>,
 }
 
 impl EpisodeReader {
-    pub(crate) fn new(tokenizer: Tokenizer) -> Self {
-        let special = HashMap::new();
-        Self { tokenizer, special }
+    pub(crate) fn new(tokenizer: Tokenizer, reasoning: ReasoningMode) -> Self {
+        Self {
+            tokenizer,
+            reasoning,
+            special: HashMap::new(),
+        }
     }
 
     /// Decodes an episode. `sampled` is the concatenation of all its responses' tokens.
@@ -56,10 +63,11 @@ impl EpisodeReader {
             let mut turns = Vec::new();
             for turn in &conversation.turns {
                 let answer = sampled.split_off(..turn.sampled_tokens as usize);
+                let said = KeptMarkers::ALL.decode(answer.unwrap_or_default(), &self.tokenizer)?;
                 turns.push(TranscriptTurn {
                     read: self.messages(&turn.context_tokens)?,
-                    said: KeptMarkers::REASONING
-                        .decode(answer.unwrap_or_default(), &self.tokenizer)?,
+                    calls: self.called_tools(&said, &turn.context_tokens)?,
+                    said,
                     tokens: turn.sampled_tokens,
                 });
             }
@@ -71,11 +79,22 @@ impl EpisodeReader {
         })
     }
 
+    /// Uses the parser with which the environment's server answered. The request's tools aren't
+    /// stored, so a call that only its name tells from text isn't found.
+    fn called_tools(&self, said: &str, context: &[u32]) -> Result<Vec<String>, ModelError> {
+        let prompt = self.tokenizer.decode(context, false)?;
+        let reply = ParsedReply::new(said, &prompt, self.tokenizer.reply_format(), self.reasoning);
+        let calls = reply.tool_calls(&[]).map(|found| found.calls);
+        Ok(calls.into_iter().flatten().map(|call| call.name).collect())
+    }
+
     /// Splits the output of a chat template into messages. Templates separate messages with special
     /// tokens, and name the role in such a token (`<|user|>`) or directly after it
     /// (`<|im_start|>user`).
     fn messages(&mut self, tokens: &[u32]) -> Result<Vec<TranscriptMessage>, ModelError> {
-        let Self { tokenizer, special } = self;
+        let Self {
+            tokenizer, special, ..
+        } = self;
         for &id in tokens {
             let text = |skip| tokenizer.decode(&[id], skip).unwrap_or_default();
             let is_special = || text(true).is_empty() && !text(false).is_empty();
@@ -195,7 +214,9 @@ mod tests {
             special.dedup();
             let tokenizer = tokenizer(&special);
             let tokens = tokenizer.encode(text).unwrap();
-            let found = EpisodeReader::new(tokenizer).messages(&tokens).unwrap();
+            let found = EpisodeReader::new(tokenizer, ReasoningMode::Optional)
+                .messages(&tokens)
+                .unwrap();
             let found: Vec<_> = found.iter().map(|one| (one.role, &*one.text)).collect();
             assert_eq!(found, expected, "{text}");
         }
@@ -205,7 +226,9 @@ mod tests {
     fn a_text_without_a_template_is_one_message() {
         let tokenizer = tokenizer(&["<s>"]);
         let tokens = tokenizer.encode("<s>Once upon\na time").unwrap();
-        let found = EpisodeReader::new(tokenizer).messages(&tokens).unwrap();
+        let found = EpisodeReader::new(tokenizer, ReasoningMode::Optional)
+            .messages(&tokens)
+            .unwrap();
         let text = "Once upon\na time".to_owned();
         assert_eq!(found, [TranscriptMessage { role: "", text }]);
     }

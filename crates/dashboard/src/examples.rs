@@ -13,21 +13,63 @@ use tina_results::{
 };
 use tina_reward::calls::display_reference;
 
-use crate::{DashboardError, api::OpenRun};
+use crate::{DashboardError, open_run::OpenRun, stages::stages};
+
+/// The outcomes of one evaluation, by the examples' places in [`ExampleResults::problems`].
+type Evaluated = BTreeMap<usize, Vec<Outcome>>;
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct ExampleResults {
     /// The training step of each evaluation since the examples or the reward last changed.
     steps: Vec<u64>,
-    /// The change in accuracy from the first to the last evaluation, as a paired difference over
-    /// the examples that both include.
-    change: Option<Estimate>,
-    /// The same for the mean reward, if the reward is graded.
-    reward_change: Option<Estimate>,
+    /// The first compares the first and the last evaluation. If the run has several stages, one for each follows.
+    pub(crate) comparisons: Vec<StepComparison>,
     /// The worst and the best score that a completion can have, or has had if the reward is graded.
     range: [f64; 2],
     /// The examples, in the order in which they were first evaluated.
     problems: Vec<ExampleHistory>,
+}
+
+/// Two evaluations, compared on the examples that both include.
+#[derive(Debug, Serialize)]
+pub(crate) struct StepComparison {
+    /// The stage that lies between them, if the run has several and this is about one.
+    stage: Option<&'static str>,
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+    /// The paired difference under the run's measure.
+    change: Option<Estimate>,
+    improved: usize,
+    regressed: usize,
+}
+
+impl StepComparison {
+    fn new(evaluations: &BTreeMap<u64, Evaluated>, from: u64, to: u64, measure: Measure) -> Self {
+        let pairs = evaluations[&from].iter();
+        let pairs =
+            pairs.filter_map(|(at, old)| Some((evaluations[&to].get(at)?.clone(), old.clone())));
+        let (new, old): (Vec<_>, Vec<_>) = pairs.unzip();
+        let tallies = |side: &[Vec<Outcome>]| Vec::from_iter(side.iter().map(|own| tally(own)));
+        let count_below = |one: &[Vec<Outcome>], other: &[Vec<Outcome>]| {
+            let pairs = one.iter().zip(other);
+            pairs
+                .filter(|(one, other)| measure.is_below(measure.score(one), measure.score(other)))
+                .count()
+        };
+
+        Self {
+            stage: None,
+            from,
+            to,
+            change: if measure.is_graded() {
+                measure.reward_difference(&new, &old)
+            } else {
+                difference(&tallies(&new), &tallies(&old))
+            },
+            improved: count_below(&old, &new),
+            regressed: count_below(&new, &old),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -55,7 +97,7 @@ pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, Dashboard
     };
 
     let mut places = HashMap::<String, usize>::new();
-    let (mut first, mut last) = (None, None);
+    let mut evaluations = BTreeMap::new();
     for record in measure::current(&evals) {
         let mut by_group = outcomes_by_group(run, record)?;
         let mut evaluated = BTreeMap::new();
@@ -88,24 +130,43 @@ pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, Dashboard
             history.right.resize(all.steps.len(), None);
             history.scores.resize(all.steps.len(), None);
         }
-        match first {
-            None => first = Some(evaluated),
-            Some(_) => last = Some(evaluated),
-        }
+        evaluations.insert(record.step, evaluated);
     }
 
-    if let (Some(first), Some(mut last)) = (first, last) {
-        let pairs = first
-            .into_iter()
-            .filter_map(|(at, old)| Some((last.remove(&at)?, old)));
-        let (new, old): (Vec<_>, Vec<_>) = pairs.unzip();
-        let tallies = |side: &[Vec<Outcome>]| Vec::from_iter(side.iter().map(|own| tally(own)));
-        all.change = difference(&tallies(&new), &tallies(&old));
-        if measure.is_graded() {
-            all.reward_change = measure.reward_difference(&new, &old);
+    all.comparisons = comparisons(run, &evaluations, measure);
+    Ok(all)
+}
+
+fn comparisons(
+    run: &OpenRun,
+    evaluations: &BTreeMap<u64, Evaluated>,
+    measure: Measure,
+) -> Vec<StepComparison> {
+    let within = |from: u64, to: u64| {
+        let mut steps = evaluations.range(from..=to).map(|(step, _)| *step);
+        let (from, to) = (steps.next()?, steps.next_back()?);
+        Some(StepComparison::new(evaluations, from, to, measure))
+    };
+    let last = evaluations.keys().next_back().copied().unwrap_or(0);
+    let mut all = Vec::from_iter(within(0, last));
+
+    let stages = stages(run, last);
+    if stages.len() > 1 {
+        for stage in stages {
+            let own = within(stage.first_step - 1, stage.last_step);
+            all.extend(own.map(|own| StepComparison {
+                stage: Some(stage.name),
+                ..own
+            }));
         }
     }
-    Ok(all)
+    // Without an evaluation in the other stages, the first entry repeats one of them.
+    if let [whole, stage] = &all[..]
+        && (whole.from, whole.to) == (stage.from, stage.to)
+    {
+        all.remove(0);
+    }
+    all
 }
 
 fn outcomes_by_group(

@@ -1,8 +1,12 @@
 //! The web dashboard. It only reads a run's folder, so it works for live, finished and crashed runs
 //! alike.
 //!
-//! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples`,
-//!   `early_accuracy` and `notes`. `turning_point` finds peaks and troughs in training curves.
+//! The server computes, and the page only draws and formats.
+//!
+//! - [`Runs`] implements the JSON API (`api`), and reads each run as an `open_run`.
+//! - `stages`, `workers` and `markers` divide a run's curves. `early_accuracy` completes them, and
+//!   `turning_point` finds their peaks and troughs for the `notes`.
+//! - `completions`, `episode`, `targets`, `examples`, `comparison`, `logs` and `corrections` each serve a view.
 //! - `training_prompts` lists the prompts that were trained on, by their `trend`.
 //! - `timeline` arranges the spans of each step in lanes, and writes them as a [`trace`].
 //! - [`serve`] serves the dashboard and Prometheus `metrics` over HTTP. [`router`] returns the same
@@ -10,18 +14,26 @@
 //! - `web/` has the HTML, CSS and scripts, which are concatenated into one document.
 
 mod api;
+mod comparison;
 mod completions;
+mod corrections;
 mod early_accuracy;
 mod episode;
 mod examples;
+mod logs;
+mod markers;
 mod metrics;
 mod notes;
+mod open_run;
 mod saved;
 mod server;
+mod stages;
+mod targets;
 mod timeline;
 mod training_prompts;
 mod trend;
 mod turning_point;
+mod workers;
 
 use std::{io, path::PathBuf};
 
@@ -75,8 +87,10 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/address.js"),
     include_str!("../web/data.js"),
     include_str!("../web/state.js"),
+    include_str!("../web/sign_in.js"),
     include_str!("../web/fields.js"),
     include_str!("../web/metrics.js"),
+    include_str!("../web/series.js"),
     include_str!("../web/charts.js"),
     include_str!("../web/chart_grid.js"),
     include_str!("../web/forks.js"),
@@ -95,6 +109,7 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/config.js"),
     include_str!("../web/logs.js"),
     include_str!("../web/feedback.js"),
+    include_str!("../web/improve.js"),
     include_str!("../web/ask.js"),
     include_str!("../web/page.js"),
     "</script>\n</html>\n",

@@ -1,12 +1,34 @@
 //! Explanatory notes that the dashboard shows in addition to those from [`tina_results::advice::notes`]:
-//! how the run ended, and where its training curves have turning points.
+//! how the run ended, its warnings, and where its training curves have turning points.
+
+use std::{fs, path::Path};
 
 use tina_config::RunConfig;
 use tina_metrics::{Metric, StepRecord};
 use tina_results::advice::notes::reward_mean;
-use tina_run::{EndReason, RunLifecycle, StopCause};
+use tina_run::{
+    EndReason, RunLifecycle, StopCause,
+    messages::{WARNINGS_FILE, warnings_within},
+};
 
 use crate::turning_point::{self, Extremum};
+
+/// Every poll has the warnings, and a failing worker can cause thousands.
+const MAX_WARNING_BYTES: u64 = 256 << 10;
+
+/// Returns a note for each warning, oldest first.
+pub(crate) fn warnings(run_dir: &Path) -> Vec<String> {
+    let mut notes = Vec::new();
+    let file = fs::metadata(run_dir.join(WARNINGS_FILE));
+    if file.is_ok_and(|file| file.len() > MAX_WARNING_BYTES) {
+        notes.push(format!(
+            "There are too many warnings to show. The earlier ones are in the run's {WARNINGS_FILE}."
+        ));
+    }
+    let warnings = warnings_within(run_dir, MAX_WARNING_BYTES);
+    notes.extend(warnings.iter().map(|warning| format!("Warning {warning}")));
+    notes
+}
 
 /// Describes why and after which step a run ended, unless it has done all its steps.
 pub(crate) fn early_end(

@@ -1,19 +1,21 @@
 //! Saves a run's dashboard as one self-contained HTML file.
 
-use std::path::Path;
+use std::{collections::HashSet, path::Path};
 
 use itertools::Itertools as _;
 use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 
-use crate::{DashboardError, Runs, api::SUITE_PREFIX, document};
+use crate::{
+    DashboardError, Runs, api::SUITE_PREFIX, document, examples::example_results, training_prompts,
+};
 
 /// The size in bytes of the embedded API responses at which no more completions are added to the
 /// HTML file.
 const MAX_EMBEDDED_BYTES: usize = 8_000_000;
 
 /// Returns the standalone dashboard of the run in `folder`, with its metrics, config and examples.
-/// Completions are included for the first and last evaluation, and for evenly spaced steps from the
-/// first to the last.
+/// Completions are included for the evaluations that the view Examples compares, for evenly spaced steps
+/// from the first to the last, and for the rows of the view Training prompts.
 pub fn save(folder: &Path) -> Result<String, DashboardError> {
     let reader = JournalReader::open(&folder.join(JOURNAL_FILE))?;
     let reader = reader.ok_or_else(|| DashboardError::NoRun(folder.to_owned()))?;
@@ -22,17 +24,28 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
 
     let runs = Runs::open(folder)?.for_sharing();
     let folders = runs.folders()?;
+    let name = folders.first().map_or("", |(name, _)| name);
+    let examples = example_results(&runs.find(name)?)?;
+    let prompts = training_prompts::page(&runs.find(name)?, 0, "")?;
     let mut saved = EmbeddedResponses {
-        run: folders.first().map_or("", |(name, _)| name),
+        run: name,
         runs: &runs,
         json: String::new(),
+        paths: HashSet::new(),
     };
-    saved.embed(&["runs"])?;
-    saved.embed_for_run("run", &["0"])?;
-    saved.embed_for_run("problems", &[])?;
-    saved.embed_for_run("prompts", &["0", "q="])?;
-    let ends = [evals.last(), evals.first()].into_iter().flatten();
-    let mut candidates: Vec<_> = ends.map(|eval| ("eval", eval.step.to_string())).collect();
+    saved.add(&["runs"], &runs.respond(&["runs"])?)?;
+    saved.add(&["run", name, "0"], &runs.only()?)?;
+    saved.add(&["problems", name], &serde_json::to_string(&examples)?)?;
+    let prompts_json = serde_json::to_string(&prompts)?;
+    saved.add(&["prompts", name, "0", "q="], &prompts_json)?;
+
+    let compared = examples.comparisons.iter();
+    let compared = compared.flat_map(|one| [one.to, one.from]);
+    let (first, last) = (evals.first(), evals.last());
+    let evaluated = (last.map(|eval| eval.step).into_iter())
+        .chain(compared)
+        .chain(first.map(|eval| eval.step));
+    let mut candidates: Vec<_> = evaluated.map(|step| ("eval", step.to_string())).collect();
     if done > 0 {
         for eighth in [8, 0, 4, 2, 6, 1, 3, 5, 7] {
             let step = (done * eighth / 8).max(1);
@@ -41,7 +54,8 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
     }
     let rounds: Vec<_> = candidates.into_iter().unique().collect();
     for (_, step) in rounds.iter().filter(|(purpose, _)| *purpose == "train") {
-        saved.embed_for_run("timeline", &[step])?;
+        let path = ["timeline", name, step];
+        saved.add(&path, &runs.respond(&path)?)?;
     }
     for (purpose, step) in &rounds {
         saved.embed_for_run("batch", &[purpose, step])?;
@@ -50,6 +64,12 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
         for suite in &last.suites {
             let purpose = format!("{SUITE_PREFIX}{}", suite.name);
             saved.embed_for_run("batch", &[&purpose, &last.step.to_string()])?;
+        }
+    }
+    for (step, group) in prompts.opened_groups().into_iter().unique() {
+        let has_step = saved.paths.contains(&format!("batch/{name}/train/{step}"));
+        if !has_step && !saved.embed_for_run("group", &[&step.to_string(), &group.to_string()])? {
+            break;
         }
     }
     // Per-token data takes the most space, so it is embedded only for the last and the first step.
@@ -70,6 +90,7 @@ struct EmbeddedResponses<'a> {
     /// The embedded API responses so far, as the members of a JSON object that maps each path to
     /// its response.
     json: String,
+    paths: HashSet<String>,
 }
 
 impl EmbeddedResponses<'_> {
@@ -86,13 +107,19 @@ impl EmbeddedResponses<'_> {
             Err(DashboardError::File { .. }) => return Ok(false),
             answer => answer?,
         };
-        let needed = path.len() <= 3;
-        if answer == "[]" || !needed && self.json.len() + answer.len() > MAX_EMBEDDED_BYTES {
+        if answer == "[]" || self.json.len() + answer.len() > MAX_EMBEDDED_BYTES {
             return Ok(false);
         }
-        let comma = if self.json.is_empty() { "" } else { "," };
-        let path = serde_json::to_string(&path.join("/"))?;
-        self.json += &format!("{comma}\n{path}:{answer}");
+        self.add(path, &answer)?;
         Ok(true)
+    }
+
+    /// Embeds a response, whatever its size.
+    fn add(&mut self, path: &[&str], answer: &str) -> Result<(), DashboardError> {
+        let path = path.join("/");
+        let comma = if self.json.is_empty() { "" } else { "," };
+        self.json += &format!("{comma}\n{}:{answer}", serde_json::to_string(&path)?);
+        self.paths.insert(path);
+        Ok(())
     }
 }

@@ -46,7 +46,7 @@ pub async fn serve_with_routes(
 
 /// Returns the dashboard's routes, with `admission` controlling access.
 pub fn router(runs: Runs, admission: AuthPolicy) -> Router {
-    use Permission::{Metrics, Public, Read};
+    use Permission::{Metrics, Operate, Public, Read};
 
     let page = get(async || typed_response(200, "text/html; charset=utf-8", document(None)));
     let health = get(async || typed_response(200, TEXT, "ok\n"));
@@ -56,13 +56,17 @@ pub fn router(runs: Runs, admission: AuthPolicy) -> Router {
         .route("/healthz", Public, health)
         .route("/metrics", Metrics, get(metrics))
         .route("/data/runs", Read, data("runs"))
+        .route("/data/comparison", Read, data("comparison"))
         .route("/data/run/{run}/{after}", Read, data("run"))
         .route("/data/problems/{run}", Read, data("problems"))
         .route("/data/prompts/{run}/{page}/{query}", Read, data("prompts"))
         .route("/data/batch/{run}/{purpose}/{step}", Read, data("batch"))
+        .route("/data/group/{run}/{step}/{group}", Read, data("group"))
         .route("/data/tokens/{run}/{purpose}/{step}/{group}", Read, data("tokens"))
         .route("/data/timeline/{run}/{step}", Read, data("timeline"))
-        .route("/data/log/{run}/{file}", Read, data("log"));
+        .route("/data/log/{run}/{file}/{offset}", Read, data("log"))
+        // The report quotes the corrections, which only operators may list.
+        .route("/data/improvement/{run}", Operate, data("improvement"));
     guard(admission, routes.with_state(Arc::new(runs)))
         .fallback(async |uri: Uri| HttpError::new(404, format!("not found: {}", uri.path())))
 }

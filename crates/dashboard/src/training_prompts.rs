@@ -8,7 +8,7 @@ use tina_config::RunConfig;
 use tina_results::{questions, statistics::Tally};
 use tina_reward::calls::display_reference;
 
-use crate::{DashboardError, api::OpenRun, episode::task_text, trend::Trend};
+use crate::{DashboardError, episode::task_text, open_run::OpenRun, trend::Trend};
 
 const PAGE_SIZE: usize = 50;
 /// Steps are read in parts, so that a prompt's text is in memory once, and not once for each epoch.
@@ -49,6 +49,24 @@ struct SampledGroup {
     scored: u32,
     correct: u32,
     reward: f64,
+}
+
+impl TrainingPrompts {
+    /// Returns the step and the number of each group that a row opens. The top rows of all lists come first.
+    pub(crate) fn opened_groups(&self) -> Vec<(u64, u32)> {
+        let mut groups = Vec::new();
+        for place in 0..PAGE_SIZE {
+            for prompt in self.trends.iter().filter_map(|one| one.prompts.get(place)) {
+                let ends = prompt
+                    .groups
+                    .first()
+                    .into_iter()
+                    .chain(prompt.groups.last());
+                groups.extend(ends.map(|group| (group.step, group.number)));
+            }
+        }
+        groups
+    }
 }
 
 impl PromptHistory {

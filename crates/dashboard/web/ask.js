@@ -50,9 +50,10 @@ class AnswerCard {
    */
   async fill(prompt) {
     try {
-      const { id, reason } = await this.stream(prompt);
+      const { reason, rated } = await this.stream(prompt);
       if (reason === 'length') this.element.append(el('p', { class: 'cut-off' }, 'Cut off at the token limit.'));
-      if (this.model !== 'base') this.element.append(feedback(this.run, { id }));
+      // The server forgets a response's id when it restarts or loads another run, so feedback has all that it is about.
+      if (this.model !== 'base') this.element.append(feedback(this.run, { question: prompt, rated }) ?? '');
       return true;
     } catch (error) {
       this.element.classList.add('failed');
@@ -73,17 +74,23 @@ class AnswerCard {
     // A name such as `best` stands for another step later on.
     if (links[this.model]) this.step.textContent = ` ${links[this.model]}`;
 
-    let end = null;
-    for await (const { id, choices, error } of streamedChunks(response)) {
+    let reason = null;
+    let text = '';
+    const calls = [];
+    for await (const { choices, error } of streamedChunks(response)) {
       if (error) throw new Error(error.message);
-      const { delta = {}, finish_reason: reason } = choices[0] ?? {};
+      const { delta = {}, finish_reason: end } = choices[0] ?? {};
       if (delta.reasoning_content) this.reasoning.append(delta.reasoning_content);
       if (delta.content) this.text.append(delta.content);
-      for (const call of delta.tool_calls ?? []) this.text.append(`${shownCall(call.function)}\n`);
-      if (reason) end = { id, reason };
+      text += delta.content ?? '';
+      for (const { function: call } of delta.tool_calls ?? []) {
+        this.text.append(`${shownCall(call)}\n`);
+        calls.push({ name: call.name, arguments: JSON.parse(call.arguments) });
+      }
+      reason ??= end;
     }
-    if (!end) throw new Error('The connection ended before the answer did.');
-    return end;
+    if (!reason) throw new Error('The connection ended before the answer did.');
+    return { reason, rated: calls.length ? calls : text };
   }
 }
 
@@ -101,7 +108,7 @@ class ChatView {
     this.question = el('textarea', { name: 'question', required: true, rows: 2, 'aria-label': 'question', placeholder: 'Prompt both models' });
     // Listing the adapters makes `tina show` load the model, so that waits until the dropdown gets the focus.
     this.adapters = el('select', { 'aria-label': 'adapter', onfocus: () => this.listAdapters(), onchange: () => remember({ adapter: this.adapters.value }) });
-    this.form = el('form', { class: 'controls' }, this.question, this.adapters, el('button', {}, 'Send'));
+    this.form = el('form', { class: 'controls prompt-form' }, this.question, this.adapters, el('button', {}, 'Send'));
     this.form.onsubmit = (/** @type {SubmitEvent} */ event) => {
       event.preventDefault();
       this.send();
@@ -158,7 +165,7 @@ class ChatView {
     const answers = [...new Set(['base', this.adapters.value || 'base'])].map((model) => new AnswerCard(this.run, model));
     this.conversation.append(el('div', { class: 'asked' }, folded(prompt)), el('div', { class: 'pair' }, answers.map((answer) => answer.element)));
     this.question.value = '';
-    this.form.scrollIntoView({ block: 'nearest' });
+    this.conversation.lastChild.previousSibling.scrollIntoView();
 
     const outcomes = await Promise.all(answers.map((answer) => answer.fill(prompt)));
     // If the user has begun the next prompt, the failed one can still be copied from above.

@@ -87,14 +87,23 @@ function card(one, run) {
 }
 
 /**
- * Returns the cards of one group of a round, or the reason why they can't be shown.
- * @param {Run} run
- * @param {{ purpose: string, step: number }} round
- * @param {(group: any) => boolean} isWanted
+ * Shows what SFT has trained the model to write.
+ * @param {{ text: string, tokens: number, is_trained: boolean, episode: Episode | null }} target
  */
-async function groupCards(run, { purpose, step }, isWanted) {
+function targetCard({ text, tokens, is_trained: isTrained, episode }) {
+  const detail = ` · ${counted(tokens, 'token')}${isTrained ? '' : ', not trained on, because no completion was correct'}`;
+  const title = el('p', {}, el('b', {}, 'SFT target'), el('span', { class: 'soft' }, detail));
+  return el('article', { class: 'sample target not-judged' }, title, episode ? conversationsOf(episode) : el('pre', {}, text));
+}
+
+/**
+ * Returns the cards of a group that is being loaded, or the reason why they can't be shown.
+ * @param {Run} run
+ * @param {Promise<any>} loading
+ */
+async function groupCards(run, loading) {
   try {
-    const group = (await askGroups(run, purpose, step)).find(isWanted);
+    const group = await loading;
     return cards(run, group, group?.samples ?? []);
   } catch (error) {
     if (!(error instanceof RequestError)) throw error;

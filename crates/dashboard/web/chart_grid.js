@@ -3,7 +3,7 @@
 /** Charts are drawn when they come this close to the viewport. */
 const DRAW_MARGIN = '600px';
 
-/** These choices outlast a change of the view. The search is in the address, so that a link can share it. */
+/** These choices outlast a change of the view. The smoothing is in per cent of the steps in sight. The search is in the address, so that a link can share it. */
 const chartChoices = { smoothing: 5, isLogarithmic: false };
 
 /**
@@ -26,9 +26,10 @@ class ChartGrid {
     this.charts = [];
     /** @type {StepRange | null} */
     this.zoomed = null;
-    /** These two describe what is on the screen, so that only changes are drawn. */
+    /** These describe what is on the screen, so that only changes are drawn. */
     this.layoutKey = '';
     this.dataKey = '';
+    this.runsKey = '';
 
     this.grid = el('div', { class: 'charts' });
     this.search = el('input', {
@@ -42,6 +43,8 @@ class ChartGrid {
       },
     });
     this.slider = el('input', { type: 'range', min: 0, max: 20, 'aria-label': 'smoothing' });
+    this.smoothedSteps = el('span', { class: 'soft smoothed-steps' });
+    this.unzoom = el('button', { hidden: true, onclick: () => this.zoom(null) });
     this.logarithmic = el('input', { type: 'checkbox' });
     this.element = el('div', {}, this.controls(), this.grid);
     this.element.grid = this;
@@ -57,8 +60,29 @@ class ChartGrid {
       chartChoices.isLogarithmic = logarithmic.checked;
       this.show(this.curves);
     };
-    const labels = [el('label', {}, 'Smoothing ', slider), el('label', {}, logarithmic, 'Log scale')];
-    return el('div', { class: 'controls chart-controls' }, this.search, labels, el('b', { id: 'at' }), el('span', { class: 'soft' }, this.view.help));
+    const labels = [el('label', {}, 'Smoothing ', slider, this.smoothedSteps), el('label', {}, logarithmic, 'Log scale')];
+    return el('div', { class: 'controls chart-controls' }, this.search, labels, this.unzoom, el('b', { id: 'at' }), el('span', { class: 'soft' }, this.view.help));
+  }
+
+  /** @param {StepRange | null} range */
+  zoom(range) {
+    this.zoomed = range;
+    this.show(this.curves);
+  }
+
+  /**
+   * Returns the steps in sight. A zoom is dropped if it would hide one of newly chosen runs.
+   * @param {Run[]} runs
+   */
+  visibleRange(runs) {
+    const runsKey = JSON.stringify(runs.map((run) => [run.name, run.run_id]));
+    const { zoomed } = this;
+    if (runsKey !== this.runsKey && zoomed && runs.some((run) => run.done <= zoomed.min)) this.zoomed = null;
+    this.runsKey = runsKey;
+
+    this.unzoom.hidden = !this.zoomed;
+    if (this.zoomed) updateChildren(this.unzoom, `Steps ${this.zoomed.min} to ${this.zoomed.max}: show all`);
+    return this.zoomed ?? wholeRange(runs);
   }
 
   /**
@@ -73,23 +97,18 @@ class ChartGrid {
     // The other grid may have changed the choices.
     this.slider.value = chartChoices.smoothing;
     this.logarithmic.checked = chartChoices.isLogarithmic;
+    const range = this.visibleRange(runs);
+    const stepsInSight = Math.min(range.max, Math.max(...runs.map((run) => run.done))) - range.min;
+    const smoothedSteps = Math.floor((stepsInSight * chartChoices.smoothing) / 100);
+    updateChildren(this.smoothedSteps, smoothedSteps > 1 ? `bold: mean of the last ${smoothedSteps} steps` : 'off');
+
     const progress = runs.map((run) => [run.name, run.run_id, run.state, run.done, run.planned, run.evals.length, run.evals.at(-1)?.seconds]);
-    const markers = runs.map((run) => [markersOf(run), workerMarkers(run)]);
-    const dataKey = JSON.stringify([progress, markers, search, chartChoices, this.zoomed]);
+    const dataKey = JSON.stringify([progress, runs.map((run) => run.markers), curves.map((curve) => curve.name), search, chartChoices, range]);
     if (dataKey === this.dataKey) return;
     this.dataKey = dataKey;
 
     /** @type {ChartOptions} */
-    const options = {
-      ...this.view,
-      ...chartChoices,
-      curves,
-      range: this.zoomed ?? wholeRange(runs),
-      zoom: (range) => {
-        this.zoomed = range;
-        this.show(this.curves);
-      },
-    };
+    const options = { ...this.view, isLogarithmic: chartChoices.isLogarithmic, smoothedSteps, curves, range, zoom: (steps) => this.zoom(steps) };
     const metrics = findMetrics(runs, search);
     const layoutKey = JSON.stringify([metrics.map((metric) => metric.title), curves.map((curve) => curve.name), chartChoices.isLogarithmic, search]);
     if (layoutKey === this.layoutKey) this.charts.forEach((chart) => chart.update(options));

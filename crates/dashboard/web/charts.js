@@ -1,17 +1,16 @@
-// Draws one metric's chart, with a colour for each run. Faint lines are single steps, and bold lines are centred means.
+// Draws one metric's chart, with a colour for each run. Faint lines are single steps, and bold lines are smoothed.
 
 /**
- * @typedef {(number | null)[][]} CurveTable The first list has the steps, and the others have a line each.
  * @typedef {{ name: string, runs: any[] }} Curve The runs that share a colour: one run, or the seeds of a setting.
  * @typedef {{ min: number, max: number }} StepRange
  * @typedef {object} ChartOptions
  * @property {Curve[]} curves
  * @property {boolean} isOverSeeds Whether a curve is drawn as the mean and the range of its runs.
- * @property {number} smoothing The window of the mean, in per cent of the run.
+ * @property {number} smoothedSteps The number of steps that are smoothed together, which is the same for all curves.
  * @property {boolean} isLogarithmic
  * @property {StepRange} range
  * @property {(range: StepRange | null) => void} zoom
- * @property {(purpose: string, step: number) => void} open
+ * @property {(curve: Curve, round: string) => void} open
  */
 
 const CHART_HEIGHT = 170;
@@ -22,6 +21,8 @@ const MAX_DOTS = 40;
 const MAX_BRIDGED_GAP = 12;
 /** The distances between the lines of an axis of steps. */
 const STEP_INCREMENTS = [1, 10, 100, 1000, 10000, 100000].flatMap((size) => [size, 2 * size, 5 * size]);
+/** With more curves, their values share lines, and tooltips have the details. */
+const MAX_DETAILED_CURVES = 2;
 const DOUBLE_CLICK_MS = 300;
 const AXIS_FONT = '11px system-ui';
 const compactNumber = new Intl.NumberFormat('en', { notation: 'compact', maximumSignificantDigits: 4 });
@@ -50,62 +51,17 @@ function colour(name) {
 const faint = (rgb, opacity) => rgb.replace(/^rgb\((.*)\)$/, `rgba($1, ${opacity})`);
 
 /**
- * Returns the centred mean around each value. Missing values don't count, and stay missing.
- * @param {(number | null)[]} values
- * @param {number} half The number of values on each side.
- */
-function smooth(values, half) {
-  if (!half) return values;
-  const sums = [0];
-  const counts = [0];
-  values.forEach((value, at) => {
-    sums.push(sums[at] + (value ?? 0));
-    counts.push(counts[at] + Number(value !== null));
-  });
-  return values.map((value, at) => {
-    if (value === null) return null;
-    const from = Math.max(0, at - half);
-    const to = Math.min(values.length, at + half + 1);
-    return (sums[to] - sums[from]) / (counts[to] - counts[from]);
-  });
-}
-
-/**
- * Returns a run's steps with their smoothed and raw values, or its evaluations with their values and bounds.
- * @param {Metric} metric
- * @param {any} run
- * @param {number} smoothing
- * @returns {CurveTable}
- */
-function runTable(metric, run, smoothing) {
-  const records = recordsOf(metric, run);
-  const steps = records.map((record) => record.step);
-  const values = records.map((record) => metric.read(record));
-  if (metric.isOfEvals) {
-    const bounds = metric.interval?.map((read) => records.map((record) => read(record))) ?? [values, values];
-    return [steps, values, ...bounds];
-  }
-
-  // No mean reaches across a fork or a change, where it would show the new settings' effect before they apply.
-  const half = metric.isExact ? 0 : Math.floor((values.length * smoothing) / 200);
-  const ends = [...markersOf(run).map((marker) => steps.findLastIndex((step) => step <= marker.step) + 1), values.length];
-  ends.sort((one, other) => one - other);
-  const smoothed = ends.flatMap((end, at) => smooth(values.slice(ends[at - 1] ?? 0, end), half));
-  return [steps, smoothed, values];
-}
-
-/**
- * @param {Metric} metric
+ * Returns uPlot's data: the steps, and then each curve's bold line, followed by its band or else its faint line.
+ * @param {Series[]} all
  * @param {ChartOptions} options
  */
-function chartData(metric, { curves, isOverSeeds, smoothing, isLogarithmic }) {
-  const tables = curves.map((curve) => {
-    const ofRuns = curve.runs.map((run) => runTable(metric, run, smoothing));
-    const [steps, ...lines] = isOverSeeds ? overSeeds(ofRuns) : ofRuns[0];
+function chartData(all, { isLogarithmic }) {
+  const tables = all.map(({ steps, measured, smoothed, band }) => {
+    const lines = [smoothed, ...(band.length ? band : [measured])];
     if (!isLogarithmic) return [steps, ...lines];
     return [steps, ...lines.map((line) => line.map((value) => (value !== null && value > ROUNDING_ERROR ? value : null)))];
   });
-  return uPlot.join(tables);
+  return uPlot.join(/** @type {any} */ (tables));
 }
 
 /**
@@ -149,14 +105,16 @@ class Chart {
     /** @type {any} */
     this.plot = null;
     this.hasBand = Boolean(metric.isOfEvals) || options.isOverSeeds;
-    this.outputs = options.curves.map((curve, at) => el('output', { style: `--run: var(--run-${at})`, title: curve.name }));
+    /** @type {Series[]} */
+    this.lines = [];
+    this.readings = options.curves.map((_, at) => el('div', { class: 'reading', style: `--run: var(--run-${at})` }, el('output'), ' ', el('small')));
 
     const unit = [metric.unit, metric.interval && !options.isOverSeeds && '95 % interval'].filter(Boolean).join(', ');
     const tooltip = [metric.field ?? metric.title, metric.help].filter(Boolean).join(': ');
     const title = el('h3', { title: tooltip }, metric.title, ' ', el('small', { class: 'soft' }, unit));
     this.enlarge = el('button', { class: 'link enlarge', 'aria-label': 'enlarge', 'aria-pressed': 'false', tabindex: -1, onclick: () => this.toggleSize() }, '⤢');
-    const values = el('div', { class: options.curves.length > 2 ? 'values many' : 'values' }, this.outputs);
-    this.box = el('section', { class: 'chart', tabindex: 0, 'aria-label': metric.title }, el('header', {}, title, values, this.enlarge));
+    const values = el('div', { class: options.curves.length > MAX_DETAILED_CURVES ? 'values many' : 'values' }, this.readings);
+    this.box = el('section', { class: 'chart', tabindex: 0, 'aria-label': metric.title }, el('header', {}, title, this.enlarge, values));
     this.box.chart = this;
     this.box.onkeydown = (/** @type {KeyboardEvent} */ event) => this.onKey(event);
   }
@@ -185,13 +143,24 @@ class Chart {
   update(options) {
     this.options = options;
     if (!this.plot) return;
-    this.plot.setData(chartData(this.metric, options));
+    this.plot.setData(this.computeLines());
     this.showValues();
+  }
+
+  /** Returns the plot's data. */
+  computeLines() {
+    const { curves, isOverSeeds, smoothedSteps } = this.options;
+    this.lines = curves.map((curve) => {
+      const ofRuns = curve.runs.map((run) => runSeries(this.metric, run, smoothedSteps));
+      return isOverSeeds ? seriesOverSeeds(ofRuns) : ofRuns[0];
+    });
+    return chartData(this.lines, this.options);
   }
 
   erase() {
     this.plot?.destroy();
     this.plot = null;
+    this.lines = [];
   }
 
   draw() {
@@ -220,7 +189,7 @@ class Chart {
       },
     };
     const Plot = /** @type {any} */ (uPlot);
-    this.plot = new Plot(plotOptions, chartData(this.metric, this.options), this.box);
+    this.plot = new Plot(plotOptions, this.computeLines(), this.box);
     this.listenToPointer();
     this.showValues();
   }
@@ -234,28 +203,50 @@ class Chart {
     return this.hasBand ? [bold, thin, thin] : [bold, thin];
   }
 
-  /** Returns the place in the data that the pointer selects. Of evaluations, it is the last one up to the pointer's step. */
-  pointedPlace() {
-    const { cursor, data } = this.plot;
-    if (!this.metric.isOfEvals || cursor.idx == null) return cursor.idx;
-    const step = Math.round(this.plot.posToVal(cursor.left, 'x'));
-    return Math.max(0, data[0].findLastIndex((/** @type {number} */ evaluated) => evaluated <= step));
+  /** Returns the step under the pointer, if that is over any chart. */
+  pointedStep() {
+    const { cursor } = this.plot;
+    return cursor.idx == null ? null : Math.round(this.plot.posToVal(cursor.left, 'x'));
   }
 
-  /** Shows each curve's value at the pointer, or else its last one. */
+  /**
+   * Returns the place of the value to show for a curve, or -1. Without a pointer it is the last in sight. An evaluation holds until the next.
+   * @param {Series} series
+   */
+  selectedPlace(series) {
+    const step = this.pointedStep();
+    if (step !== null && !this.metric.isOfEvals) return nearestMeasured(series, step);
+    const { before, after } = measuredAround(series, step ?? this.options.range.max);
+    return before < 0 ? after : before;
+  }
+
+  /** Shows a measured value of each curve, and says what it is. */
   showValues() {
     if (!this.plot) return;
-    const { data } = this.plot;
-    const at = this.pointedPlace();
-    const last = (/** @type {number[]} */ values) => values.findLast((value) => value != null);
-    this.outputs.forEach((output, curve) => {
-      const line = 1 + curve * (this.hasBand ? 3 : 2);
-      if (at == null) output.textContent = figure(last(data[line]));
-      else if (this.metric.isOfEvals) output.textContent = figure(last(data[line].slice(0, at + 1)));
-      else if (this.hasBand || data[line][at] === data[line + 1][at]) output.textContent = figure(data[line][at]);
-      else output.textContent = `${figure(data[line][at])} (${figure(data[line + 1][at])})`;
+    const { curves } = this.options;
+    this.lines.forEach((series, curve) => {
+      const at = this.selectedPlace(series);
+      const labels = at < 0 ? ['not measured'] : this.labels(curves[curve], series, at);
+      const reading = this.readings[curve];
+      reading.firstChild.textContent = figure(series.measured[at]);
+      reading.lastChild.textContent = curves.length > MAX_DETAILED_CURVES ? labels[0] : labels.join(', ');
+      reading.title = `${curves[curve].name}: ${labels.join(', ')}`;
     });
-    if (at != null && !this.metric.isOfEvals) byId('at')?.replaceChildren(`step ${data[0][at]}`);
+    const step = this.pointedStep();
+    if (!this.metric.isOfEvals) byId('at')?.replaceChildren(step === null ? '' : `step ${step}`);
+  }
+
+  /**
+   * @param {Curve} curve
+   * @param {Series} series
+   * @param {number} at
+   */
+  labels(curve, { steps, measured, smoothed, seeds }, at) {
+    const stage = curve.runs.map((run) => stageOf(run, steps[at])).find(Boolean);
+    const labels = [`${this.metric.isOfEvals ? 'after' : 'in'} step ${steps[at]}${stage ? ` (${stage.name})` : ''}`];
+    if (seeds && curve.runs.length > 1) labels.push(counted(seeds[at], 'seed'));
+    if (smoothed !== measured && figure(smoothed[at]) !== figure(measured[at])) labels.push(`smoothed ${figure(smoothed[at])}`);
+    return labels;
   }
 
   zoomToSelection() {
@@ -266,10 +257,32 @@ class Chart {
     this.options.zoom({ min: Math.floor(min), max: Math.ceil(max) });
   }
 
-  /** Returns a function that opens the step that the pointer selects now. */
-  opener() {
-    const step = this.plot.data[0][this.pointedPlace()];
-    return () => step != null && this.options.open(this.metric.purpose ?? (this.metric.isOfEvals ? 'eval' : 'train'), step);
+  /**
+   * Returns the number of the curve that passes closest to the cursor. The keyboard gives no height, and selects the first at its step.
+   * @param {number | null} height The distance from the plot's top.
+   */
+  pointedCurve(height) {
+    const step = this.plot.posToVal(this.plot.cursor.left, 'x');
+    const distances = this.lines.map((series) => {
+      const passing = valuesOnLines(series, step).map((value) => (height === null ? 0 : Math.abs(this.plot.valToPos(value, 'y') - height)));
+      // A curve that doesn't reach this step comes after all that do.
+      const beyond = ENLARGED_CHART_HEIGHT + Math.abs(series.steps[nearestMeasured(series, step)] - step);
+      return Math.min(...[...passing, beyond].filter(Number.isFinite));
+    });
+    return distances.indexOf(Math.min(...distances));
+  }
+
+  /**
+   * Returns a function that opens the run and the step that the cursor selects now.
+   * @param {number | null} height
+   */
+  opener(height) {
+    if (this.pointedStep() === null) return () => {};
+    const curve = this.pointedCurve(height);
+    const series = this.lines[curve];
+    const step = series.steps[this.selectedPlace(series)];
+    const purpose = this.metric.purpose ?? (this.metric.isOfEvals ? 'eval' : 'train');
+    return () => step != null && this.options.open(this.options.curves[curve], `${purpose} ${step}`);
   }
 
   /** A click opens the step under the pointer. A finger has to tap a step twice. */
@@ -284,7 +297,7 @@ class Chart {
       tappedPlace = this.plot.cursor.idx;
       clearTimeout(opening);
       // The delay lets a double click reset the zoom without leaving the view.
-      if (Math.abs(event.clientX - pressedAt) < 3 && !isFirstTap) opening = window.setTimeout(this.opener(), DOUBLE_CLICK_MS);
+      if (Math.abs(event.clientX - pressedAt) < 3 && !isFirstTap) opening = window.setTimeout(this.opener(this.plot.cursor.top), DOUBLE_CLICK_MS);
     });
     over.addEventListener('dblclick', () => {
       clearTimeout(opening);
@@ -295,7 +308,7 @@ class Chart {
   /** @param {KeyboardEvent} event */
   onKey(event) {
     if (!this.plot || event.ctrlKey || event.metaKey || event.altKey) return;
-    if (event.key === 'Enter') this.opener()();
+    if (event.key === 'Enter') this.opener(null)();
     if (event.key === 'f') this.toggleSize();
     const move = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
     if (!move) return;

@@ -21,7 +21,7 @@ const KINDS = {
   right: ['correct', (one) => one.correct],
   wrong: ['incorrect', (one) => one.judged && !one.correct],
   cut: ['truncated', (one) => one.truncated],
-  unjudged: ['unscored', (one) => !one.judged],
+  unjudged: ['unscored', (one) => one.judged === false],
 };
 
 /**
@@ -47,8 +47,10 @@ function passes(sample, filter) {
 function matchingGroups(groups, filter) {
   const key = (/** @type {any} */ sample) => ORDERS[filter.order][1](sample) ?? Number.MAX_VALUE;
   const byKey = (/** @type {any} */ one, /** @type {any} */ other) => key(one) - key(other);
+  // An SFT target is searched and sorted as a completion without a score.
+  const entries = (/** @type {any} */ group) => (group.target ? [group.target] : group.samples);
   return groups
-    .map((group) => ({ group, samples: group.samples.filter((/** @type {any} */ sample) => passes(sample, filter)).sort(byKey) }))
+    .map((group) => ({ group, samples: entries(group).filter((/** @type {any} */ sample) => passes(sample, filter)).sort(byKey) }))
     .filter(({ samples }) => samples.length)
     .sort((one, other) => byKey(one.samples[0], other.samples[0]));
 }
@@ -175,7 +177,7 @@ class CompletionsView {
 
   draw() {
     if (!this.shown) return;
-    const { run, groups } = this.shown;
+    const { run, groups, isComplete } = this.shown;
     const { colouring } = this.filter;
     if (this.legend.colouring !== colouring) this.legend.replaceChildren(...tokenLegend(colouring));
     this.legend.colouring = colouring;
@@ -185,10 +187,11 @@ class CompletionsView {
       const elements = matchingGroups(groups, this.filter).map(({ group, samples }) => {
         const section = getOrCreate(this.sections, group.number, () => new GroupSection(run, group));
         section.update(run, group, { samples, colouring });
-        if (colouring && !section.isColoured) this.viewport.observe(section.element);
+        if (colouring && !group.target && !section.isColoured) this.viewport.observe(section.element);
         return section.element;
       });
-      if (!elements.length) elements.push(el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : 'No completions yet.'));
+      const noGroups = isComplete ? 'The run has stored no completions of this step.' : 'No completions yet.';
+      if (!elements.length) elements.push(el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : noGroups));
       const isSame = elements.length === this.list.children.length && elements.every((element, at) => element === this.list.children[at]);
       if (!isSame) this.list.replaceChildren(...elements);
     });
@@ -217,11 +220,11 @@ class GroupSection {
 
     const prompt = el('pre', { class: 'prompt', hidden: true }, group.prompt);
     const toggle = el('button', { class: 'link', onclick: () => (prompt.hidden = !prompt.hidden) }, this.isTask ? 'task' : 'prompt');
-    const hasReference = !this.isTask && (group.reference !== '' || !run.is_pure_distillation);
+    const hasReference = !this.isTask && !group.target && (group.reference !== '' || !run.is_pure_distillation);
     const reference = hasReference && el('span', {}, 'reference answer: ', el('b', {}, group.reference));
     this.results = el('span', { class: 'soft' });
     this.error = el('p', { class: 'error' });
-    this.cards = el('div', { class: this.isTask ? 'samples episodes' : 'samples' });
+    this.cards = el('div', { class: this.isTask || group.target ? 'samples episodes' : 'samples' });
     const header = el('header', {}, el('h3', {}, folded(group.question)), reference, this.results, toggle);
     this.element = el('section', { class: this.isTask ? 'group of-task' : 'group' }, header, prompt, this.error, this.cards);
   }
@@ -239,7 +242,7 @@ class GroupSection {
     this.cardsKey = cardsKey;
     this.isColoured = false;
     this.error.replaceChildren();
-    this.cards.replaceChildren(...cards(run, group, samples));
+    this.cards.replaceChildren(...(group.target ? [targetCard(group.target)] : cards(run, group, samples)));
   }
 
   /**

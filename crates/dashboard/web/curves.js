@@ -3,7 +3,7 @@
 class CurvesView {
   constructor() {
     const help = 'drag to zoom, double-click to reset, click a step to see its completions';
-    this.grid = new ChartGrid({ isOverSeeds: false, open: (purpose, step) => go({ view: 'completions', round: `${purpose} ${step}` }), help });
+    this.grid = new ChartGrid({ isOverSeeds: false, open: (curve, round) => go({ view: 'completions', shown: curve.name, round }), help });
     this.workers = el('div', { id: 'workers' });
     this.element = el('div', {}, this.workers, this.grid.element);
   }

@@ -16,7 +16,6 @@ const saved = JSON.parse(byId('saved')?.textContent ?? 'null');
 const known = new Map();
 /** @type {ListedRun[]} */
 let listedRuns = [];
-let token = saved ? null : sessionStorage.getItem('token');
 
 class RequestError extends Error {
   /**
@@ -34,9 +33,6 @@ function throwUnreachable() {
   throw new RequestError("The server can't be reached.", null);
 }
 
-/** @returns {Record<string, string>} */
-const authorization = () => (token ? { authorization: `Bearer ${token}` } : {});
-
 /**
  * Returns the response for the path that has these parts.
  * @param {(string | number)[]} parts
@@ -44,7 +40,7 @@ const authorization = () => (token ? { authorization: `Bearer ${token}` } : {});
 async function ask(...parts) {
   if (saved) {
     const response = saved[parts.join('/')];
-    if (!response) throw new RequestError("This report doesn't include these completions.", 404);
+    if (!response) throw new RequestError("This report doesn't include these completions. `tina show` has all of them.", 404);
     return response;
   }
 
@@ -100,12 +96,20 @@ function continuedRun(old, fresh) {
 const beginsAccuracy = (old, fresh) => old.done > 0 && old.steps.at(-1)?.accuracy == null && fresh.steps.some((step) => step.accuracy != null);
 
 /**
+ * Returns the stage that has trained a step, if the run has recorded it.
+ * @param {Run} run
+ * @param {number} step
+ * @returns {{ name: string, is_offline: boolean } | undefined}
+ */
+const stageOf = (run, step) => run.stages.find((/** @type {any} */ stage) => stage.first_step <= step && step <= stage.last_step);
+
+/**
  * Returns the steps whose completions can be shown, for each purpose that has any: `train`, `eval` and the suites.
  * @param {Run} run
  */
 function stepsByPurpose(run) {
-  // A step of SFT has no rewards, and no completions.
-  const sampled = run.steps.filter((record) => record.rewards.length).map((record) => record.step);
+  // A step of SFT has no rewards, and its targets take the place of completions.
+  const sampled = run.steps.filter((record) => record.rewards.length || stageOf(run, record.step)?.is_offline).map((record) => record.step);
   const hasOpenStep = run.state === 'running' && run.done !== run.planned;
   /** @type {Map<string, number[]>} */
   const all = new Map([['train', hasOpenStep ? [...sampled, run.done + 1] : sampled]]);
@@ -132,6 +136,18 @@ function stepsByPurpose(run) {
 async function askGroups(run, purpose, step) {
   const groups = await ask('batch', run.name, purpose, step);
   return groups.map((/** @type {object} */ group) => ({ ...group, purpose, step }));
+}
+
+/**
+ * Returns one group of a training step. A report has it either alone or with its whole step.
+ * @param {Run} run
+ * @param {number} step
+ * @param {number} number
+ */
+async function askGroup(run, step, number) {
+  const groups = saved?.[`batch/${run.name}/train/${step}`] ?? (await ask('group', run.name, step, number));
+  const group = groups.find((/** @type {any} */ one) => one.number === number);
+  return group && { ...group, purpose: 'train', step };
 }
 
 /**

@@ -3,12 +3,9 @@
 
 /**
  * @typedef {{ role: string, text: string }} Message
- * @typedef {{ read: Message[], said: string, tokens: number }} Turn
+ * @typedef {{ read: Message[], said: string, calls: string[], tokens: number }} Turn
  * @typedef {{ reason: string, conversations: Turn[][] }} Episode
  */
-
-/** Whether a run's completions are episodes. @param {{ about: { config: { key: string, changed: boolean }[] } }} run */
-const hasEnvironment = (run) => run.about.config.some(({ key, changed }) => key === 'environment.command' && changed);
 
 /** The length in characters above which a message is collapsed. A tool result can be a whole file. */
 const LONG_MESSAGE = 600;
@@ -17,12 +14,6 @@ const LONG_MESSAGE = 600;
 function episodeTexts({ reason, conversations }) {
   const texts = conversations.flat().flatMap((turn) => [...turn.read.map((one) => one.text), turn.said]);
   return [reason, ...texts];
-}
-
-/** Returns the names of the tools that a response calls, in Qwen, Hermes or Llama format. @param {string} answer */
-function calledTools(answer) {
-  const calls = answer.matchAll(/(?:^|<tool_call>)\s*\[?\s*(?:\{"name":\s*"|<function=)([^">]+)/g);
-  return [...calls].map((call) => call[1]);
 }
 
 /** @param {Message} message */
@@ -38,9 +29,8 @@ function readMessage({ role, text }) {
  * @param {Turn} turn
  */
 function answerOf(turn) {
-  const tools = calledTools(turn.said);
   const text = Object.assign(el('pre', { class: 'said' }, turn.said), { tokens: turn.tokens });
-  return el('div', { class: 'answer' }, el('small', {}, 'model', tools.length > 0 && `, calls ${tools.join(', ')}`), text);
+  return el('div', { class: 'answer' }, el('small', {}, 'model', turn.calls.length > 0 && `, calls ${turn.calls.join(', ')}`), text);
 }
 
 /** Renders all conversations of an episode, one below the other. @param {Episode} episode */

@@ -1,4 +1,4 @@
-// Shows where a run was forked from another one, or changed: a line in the header, and a marker in each chart.
+// Shows where a run was forked from another one, or changed: a line in the header, and the server's markers in each chart.
 
 /** @typedef {{ parent: string, parent_id: string, step: number, changes: string[] }} Fork */
 
@@ -14,12 +14,6 @@ const forksOf = (run) => run.about.forks ?? [];
  * @returns {{ step: number, changes: string[] }[]}
  */
 const changesOf = (run) => run.changes ?? [];
-
-/**
- * Returns the steps after which a run had other settings.
- * @param {any} run
- */
-const markersOf = (run) => [...forksOf(run).map(({ step }) => ({ step, label: 'fork' })), ...changesOf(run).map(({ step }) => ({ step, label: 'change' }))];
 
 /** @param {Fork} fork */
 const forkOrigin = (fork) => `from ${fork.parent} after step ${fork.step}`;
@@ -80,13 +74,14 @@ async function overlayParent(fork) {
 }
 
 /**
- * Draws a dashed line at each fork and change, in the colour of its curve. A mean over seeds has no workers to mark.
+ * Draws a dashed line at each marker, in the colour of its curve. A mean over seeds has no workers to mark.
  * @param {any} plot
  * @param {ChartOptions} options
  */
 function drawMarkers(plot, { curves, isOverSeeds }) {
   const { ctx, bbox } = plot;
-  const labelled = new Set();
+  /** @type {{ x: number, width: number }[]} */
+  const labelled = [];
   ctx.save();
   ctx.lineWidth = devicePixelRatio;
   ctx.setLineDash([4 * devicePixelRatio, 3 * devicePixelRatio]);
@@ -97,7 +92,8 @@ function drawMarkers(plot, { curves, isOverSeeds }) {
   curves.forEach((curve, at) => {
     ctx.strokeStyle = ctx.fillStyle = colour(`run-${at}`);
     const [run] = curve.runs;
-    for (const { step, label } of [...markersOf(run), ...(isOverSeeds ? [] : workerMarkers(run))]) {
+    for (const { step, label, splits_curves: isAboutTraining } of run.markers) {
+      if (isOverSeeds && !isAboutTraining) continue;
       if (step < plot.scales.x.min || step > plot.scales.x.max) continue;
       const x = Math.round(plot.valToPos(step, 'x', true)) + 0.5;
       ctx.beginPath();
@@ -105,9 +101,9 @@ function drawMarkers(plot, { curves, isOverSeeds }) {
       ctx.lineTo(x, bbox.top + bbox.height);
       ctx.stroke();
       const width = ctx.measureText(`${label} `).width;
-      if ([...labelled].some((other) => Math.abs(other - x) < width)) continue;
+      if (labelled.some((other) => Math.abs(other.x - x) < (other.width + width) / 2)) continue;
       ctx.fillText(label, x, bbox.top);
-      labelled.add(x);
+      labelled.push({ x, width });
     }
   });
   ctx.restore();

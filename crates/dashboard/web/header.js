@@ -11,7 +11,7 @@ function showHeader(runs) {
   const titles = runs.map((run) => (saved || stateOf(run) === 'running' ? run.name : `${run.name} (${stateOf(run)})`));
   document.title = [titles.join(', '), 'Tina'].filter(Boolean).join(' – ');
   updateChildren(byId('trouble'), notices(runs));
-  byId('token').hidden = connection.error?.status !== 401;
+  showSignIn();
   showRunList(runs);
 
   const isLoading = !runs.length && !byId('trouble').hasChildNodes();
@@ -21,6 +21,10 @@ function showHeader(runs) {
   byId('state').hidden = place().view === 'compare';
 }
 
+/** Whether the notes are unfolded. They are at first only above the curves, and other views keep the user's choice. */
+const areNotesOpen = { curves: !isNarrow(), others: false };
+const notesPlace = () => (place().view === 'curves' ? 'curves' : 'others');
+
 /** @param {Run[]} runs */
 function showNotes(runs) {
   const prefix = (/** @type {Run} */ run) => (runs.length > 1 ? `${run.name}: ` : '');
@@ -29,7 +33,10 @@ function showNotes(runs) {
   const counts = [notes.length && counted(notes.length, 'note'), changes.length && counted(changes.length, 'change')].filter(Boolean);
 
   byId('remarks').hidden = !counts.length;
-  updateChildren(byId('remarks').querySelector('summary'), counts.join(', '));
+  byId('remarks').open = areNotesOpen[notesPlace()];
+  const summary = byId('remarks').querySelector('summary');
+  summary.onclick = () => (areNotesOpen[notesPlace()] = !byId('remarks').open);
+  updateChildren(summary, counts.join(', '));
   updateChildren(byId('forks'), changes);
   updateChildren(byId('notes'), notes);
 }
@@ -45,6 +52,12 @@ function showRunList(runs) {
   const rows = listedRuns.map((entry) => runListRow(entry, runs));
   updateChildren(list.querySelector('summary'), `${counted(listedRuns.length, 'run')}: choose up to ${MAX_OVERLAID_RUNS}`);
   updateChildren(list.querySelector('div'), table(['Run', 'Progress', 'State', result, 'Updated', 'Settings'], rows));
+}
+
+/** @param {ListedRun} entry */
+function listedResult({ accuracy, reward, evaluated_step: step }) {
+  if (step == null) return '–';
+  return [reward == null ? percent(accuracy) : `reward ${figure(reward)}`, el('span', { class: 'soft' }, ` after step ${step}`)];
 }
 
 /**
@@ -66,7 +79,7 @@ function runListRow(entry, runs) {
     el('label', {}, box, ' ', name),
     entry.error ? el('span', { class: 'wrong' }, entry.error) : `${progress(newest)} steps`,
     stateOf(newest),
-    entry.reward == null ? percent(entry.accuracy) : `reward ${figure(entry.reward)}`,
+    listedResult(entry),
     `${duration(entry.age)} ago`,
     el('span', { class: 'soft' }, settingsText(entry.settings)),
   ];
@@ -94,10 +107,21 @@ function suiteResult({ name, graded, reward, pass_at_k: [first] }) {
 const threeDecimals = (value) => (Math.abs(value) < 0.01 ? figure(value) : value.toFixed(3));
 
 /** @param {any} record */
-function heldOutResult({ reward, accuracy, accuracy_low: low, accuracy_high: high }) {
-  if (accuracy === null) return 'the latest evaluation is unscored';
-  if (reward) return `held-out reward ${threeDecimals(reward.mean)} (${threeDecimals(reward.low)} to ${threeDecimals(reward.high)})`;
-  return `accuracy ${percent(accuracy)} (${percent(low)} to ${percent(high)})`;
+function heldOutResult({ step, reward, accuracy, accuracy_low: low, accuracy_high: high }) {
+  if (accuracy === null) return `the evaluation after step ${step} is unscored`;
+  if (reward) return `held-out reward ${threeDecimals(reward.mean)} (${threeDecimals(reward.low)} to ${threeDecimals(reward.high)}) after step ${step}`;
+  return `accuracy ${percent(accuracy)} (${percent(low)} to ${percent(high)}) after step ${step}`;
+}
+
+/**
+ * Describes the newest evaluation in one piece, so that its step applies to all of its numbers.
+ * @param {Run} run
+ */
+function evaluationText(run) {
+  const last = run.evals.at(-1);
+  if (!last) return null;
+  const details = [run.sources && `per dataset: ${run.sources}`, ...last.suites.map(suiteResult), run.metrics, run.labels && `correct per label: ${run.labels}`];
+  return [heldOutResult(last), ...details].filter(Boolean).join('; ');
 }
 
 /**
@@ -106,16 +130,12 @@ function heldOutResult({ reward, accuracy, accuracy_low: low, accuracy_high: hig
  */
 function stateLine(run, at) {
   const now = liveStatus(run);
-  const last = run.evals.at(-1);
+  const stage = stageOf(run, run.done);
   const teacherKl = run.is_pure_distillation && run.steps.length ? TEACHER_KL_METRIC.read(run.steps.at(-1)) : null;
   const parts = [
-    `step ${progress(run)}`,
-    teacherKl !== null && `teacher KL ${threeDecimals(teacherKl)}`,
-    last && heldOutResult(last),
-    run.sources && `per dataset: ${run.sources}`,
-    ...(last?.suites ?? []).map(suiteResult),
-    run.metrics,
-    run.labels && `correct per label: ${run.labels}`,
+    `step ${progress(run)}${stage ? ` (${stage.name})` : ''}`,
+    teacherKl !== null && `teacher KL ${threeDecimals(teacherKl)} in step ${run.done}`,
+    evaluationText(run),
     run.best && `best after step ${run.best}`,
     duration(run.seconds),
     run.cost_usd > 0 && `$${run.cost_usd.toFixed(run.cost_usd < 1 ? 4 : 2)}`,

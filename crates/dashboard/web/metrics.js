@@ -153,7 +153,7 @@ function rewardParts(runs, ofSteps) {
   const means = ofSteps.filter(({ keys }) => keys[0] === 'rewards' && keys[2] === 'mean');
   const titled = (/** @type {string} */ kind) => (/** @type {typeof means[0]} */ metric) => asResult(metric, `${kind}: ${metric.keys[1]}`);
   // An environment's reward is the whole reward, and the other values are its metrics.
-  if (runs.every(hasEnvironment)) return means.filter(({ keys }) => keys[1] !== 'environment').map(titled('Metric'));
+  if (runs.every((run) => run.has_environment)) return means.filter(({ keys }) => keys[1] !== 'environment').map(titled('Metric'));
   // In pure distillation, no chart of the total shows a lone reward.
   const hasGradedMeasure = runs.some((run) => run.is_pure_distillation && run.measure === 'reward');
   return means.length > 1 || hasGradedMeasure ? means.map(titled('Reward')) : [];

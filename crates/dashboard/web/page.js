@@ -8,7 +8,7 @@
  * @typedef {object} ViewKind
  * @property {string} title
  * @property {new () => View} Class
- * @property {(run: Run) => string} [owner] Such a view shows only the first chosen run, and each value of this has its own instance.
+ * @property {(run: Run) => string} [owner] Such a view shows only one of the chosen runs, and each value of this has its own instance.
  * @property {() => boolean} [isOffered]
  */
 
@@ -25,7 +25,7 @@ const runIdentity = (run) => `${run.name} ${run.run_id}`;
 /** @type {Record<string, ViewKind>} */
 const VIEWS = {
   curves: { title: 'Curves', Class: CurvesView },
-  compare: { title: 'Compare', Class: CompareView, isOffered: () => listedRuns.length > 1 },
+  compare: { title: 'Compare', Class: CompareView, isOffered: () => listedRuns.length > 1 || listedRuns.some((run) => run.is_in_sweep) },
   timeline: { title: 'Timeline', Class: TimelineView, owner: runIdentity },
   completions: { title: 'Completions', Class: CompletionsView, owner: runIdentity },
   prompts: { title: 'Training prompts', Class: TrainingPromptsView, owner: runIdentity },
@@ -96,22 +96,23 @@ function show() {
   if (runs.length && !offeredViews().includes(place().view)) remember({ view: 'curves' });
   showHeader(runs);
   showNavigation();
-  showImprove(runs[0]);
+  // No other run must stand in for one that is missing, or is still being loaded.
+  const run = known.get(shownRunName(place()));
+  showImprove(run);
 
-  // The next run must not stand in for a first one that is missing, or is still being loaded.
   const { view } = place();
-  const isReady = runs.length > 0 && runs[0].name === place().runs[0];
-  byId('whose').hidden = !isReady || runs.length < 2 || !VIEWS[view].owner;
-  if (!isReady) return byId('view').replaceChildren();
-  updateChildren(byId('whose'), `Showing ${runs[0].name}`);
+  byId('whose').hidden = !run || runs.length < 2 || !VIEWS[view].owner;
+  if (!run) return byId('view').replaceChildren();
+  const others = runs.filter((other) => other !== run).map(({ name }) => el('a', { href: address({ shown: name }) }, `show ${name}`));
+  updateChildren(byId('whose'), el('span', {}, `Showing ${run.name}`), others);
 
   const { Class, owner } = VIEWS[view];
-  const holder = getOrCreate(viewHolders, `${view} ${owner?.(runs[0])}`, () => new ViewHolder(new Class()));
+  const holder = getOrCreate(viewHolders, `${view} ${owner?.(run)}`, () => new ViewHolder(new Class()));
   if (!holder.element.isConnected) {
     byId('view').replaceChildren(holder.element);
     scrollTo(0, 0);
   }
-  holder.runs = runs;
+  holder.runs = owner ? [run] : runs;
   holder.update();
 }
 
@@ -127,7 +128,8 @@ async function readRuns() {
 
   // The choice goes into the address, so that no later run takes its place.
   const newest = listedRuns.find((run) => !run.error) ?? listedRuns[0];
-  if (newest && !place().runs.length) remember({ runs: [newest.name] });
+  const opensOnResult = newest?.is_in_sweep && !new URLSearchParams(location.hash.slice(1)).has('view');
+  if (newest && !place().runs.length) remember({ runs: [newest.name], ...(opensOnResult && { view: 'compare' }) });
   await Promise.all(place().runs.map(refresh));
 }
 
@@ -153,12 +155,7 @@ const poll = oneAtATime(async () => {
   show();
 });
 
-byId('token').onsubmit = (/** @type {SubmitEvent} */ event) => {
-  event.preventDefault();
-  token = byId('token').querySelector('input').value.trim();
-  sessionStorage.setItem('token', token ?? '');
-  poll();
-};
+listenToSignIn();
 addEventListener('hashchange', () => {
   show();
   poll();
@@ -171,5 +168,4 @@ matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => {
 // The controls of the charts stick below the banner.
 new ResizeObserver(() => document.body.style.setProperty('--banner', `${byId('trouble').offsetHeight}px`)).observe(byId('trouble'));
 
-byId('remarks').open = !isNarrow();
 poll();

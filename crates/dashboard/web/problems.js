@@ -1,45 +1,29 @@
-// The view Examples: how each held-out example was scored over the run, with its first and last completions.
+// The view Examples: how each held-out example was scored over the run, with its completions before and after the run or a stage.
 
 /**
  * @typedef {{ name: string, question: string, reference: string, scores: (number | null)[], right: (number | null)[] }} ExampleResult
  * @typedef {{ value: number, low: number, high: number }} PairedChange
- * @typedef {{ steps: number[], problems: ExampleResult[], change: PairedChange | null, reward_change: PairedChange | null, range: number[] }} ExampleResults
+ * @typedef {{ stage: string | null, from: number, to: number, change: PairedChange | null, improved: number, regressed: number }} StepComparison
+ * @typedef {{ steps: number[], problems: ExampleResult[], comparisons: StepComparison[], range: number[] }} ExampleResults
  */
 
-/** @param {ExampleResult} example */
-const firstAndLastScore = ({ scores }) => [scores.find((score) => score != null), scores.findLast((score) => score != null)];
-
-/** @param {ExampleResult} example */
-function gain(example) {
-  const [first, last] = firstAndLastScore(example);
-  return (last ?? 0) - (first ?? 0);
-}
-
-/** @type {Record<string, [string, (example: ExampleResult, lowest: number) => number]>} */
+/** @type {Record<string, [string, (gain: number, mean: number) => number]>} */
 const EXAMPLE_ORDERS = {
   '': ['in evaluation order', () => 0],
-  gained: ['most improved first', (example) => -gain(example)],
-  lost: ['most regressed first', gain],
-  hard: ['hardest first', (example, lowest) => meanOf(example.scores.map((score) => score ?? lowest))],
+  gained: ['most improved first', (gain) => -gain],
+  lost: ['most regressed first', (gain) => gain],
+  hard: ['hardest first', (_, mean) => mean],
 };
 
 /**
  * @param {Run} run
- * @param {ExampleResults} results
+ * @param {StepComparison} comparison
  */
-function changeText(run, { steps, problems, change, reward_change: rewardChange }) {
-  if (!steps.length) return 'No evaluation has finished yet.';
-  const paired = rewardChange ?? change;
-  if (!paired) return '';
-
+function changeText(run, { stage, from, to, change, improved, regressed }) {
   const isGraded = run.measure === 'reward';
   const signed = (/** @type {number} */ value) => `${value > 0 ? '+' : ''}${isGraded ? figure(value) : (100 * value).toFixed(1)}`;
-  const improved = problems.filter((example) => gain(example) > 0).length;
-  const regressed = problems.filter((example) => gain(example) < 0).length;
-  return (
-    `From step ${steps[0]} to step ${steps.at(-1)}: ${signed(paired.value)} ${isGraded ? 'in mean reward' : 'points'} ` +
-    `(95 % interval ${signed(paired.low)} to ${signed(paired.high)}); ${counted(improved, 'example')} improved, ${regressed} regressed.`
-  );
+  const paired = change && `${signed(change.value)} ${isGraded ? 'in mean reward' : 'points'} (95 % interval ${signed(change.low)} to ${signed(change.high)}); `;
+  return `${stage ? `${stage}, from` : 'From'} step ${from} to step ${to}: ${paired ?? ''}${counted(improved, 'example')} improved, ${regressed} regressed.`;
 }
 
 class ExamplesView {
@@ -47,6 +31,8 @@ class ExamplesView {
     /** @type {{ run: Run, results: ExampleResults } | null} */
     this.loaded = null;
     this.order = '';
+    /** The stage whose start and end are compared, or an empty text for the whole run. */
+    this.stage = '';
     /**
      * The rows with the completions that the user has opened, by the examples' names.
      * @type {Map<string, HTMLElement>}
@@ -57,12 +43,14 @@ class ExamplesView {
       this.order = order;
       this.draw();
     };
-    this.summary = el('p');
+    this.summary = el('div', { class: 'changes' });
+    this.stages = el('select', { onchange: () => this.compare(this.stages.value) });
+    this.stageChoice = el('label', {}, 'Compare ', this.stages);
     this.search = el('input', { type: 'search', placeholder: 'search examples', 'aria-label': 'search examples', oninput: () => this.draw() });
     this.head = el('tr');
     this.body = el('tbody');
     const rows = el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, this.head), this.body));
-    this.content = el('div', { hidden: true }, el('div', { class: 'controls' }, choice('Show', EXAMPLE_ORDERS, '', sort), this.search), rows);
+    this.content = el('div', { hidden: true }, el('div', { class: 'controls' }, this.stageChoice, choice('Show', EXAMPLE_ORDERS, '', sort), this.search), rows);
     this.element = el('div', {}, this.summary, this.content);
   }
 
@@ -74,20 +62,46 @@ class ExamplesView {
     this.draw();
   }
 
+  /** @param {string} stage */
+  compare(stage) {
+    this.stage = stage;
+    this.opened.clear();
+    this.draw();
+  }
+
+  /**
+   * Returns the two compared steps, or the only one.
+   * @param {ExampleResults} results
+   */
+  comparedSteps({ steps, comparisons }) {
+    const chosen = comparisons.find(({ stage }) => stage === this.stage) ?? comparisons.at(0);
+    return chosen ? [chosen.from, chosen.to] : steps;
+  }
+
   draw() {
     if (!this.loaded) return;
     const { run, results } = this.loaded;
-    const { steps, problems, range } = results;
-    this.summary.textContent = changeText(run, results);
+    const { steps, problems, comparisons, range } = results;
+    const lines = steps.length ? comparisons.map((one) => changeText(run, one)) : ['No evaluation has finished yet.'];
+    updateChildren(this.summary, lines.map((line) => el('p', {}, line)));
+    this.stageChoice.hidden = comparisons.length < 2;
+    setOptions(this.stages, comparisons.map(({ stage }) => [stage ?? '', stage ?? 'the whole run']), this.stage);
+    const compared = this.comparedSteps(results);
+    const places = compared.map((step) => steps.indexOf(step));
     this.content.hidden = !steps.length;
 
     // The tasks of an environment have no reference answers.
     const hasReferences = problems.some((example) => example.reference);
     const after = steps.length > 6 ? `${steps[0]} to ${steps.at(-1)}` : steps.join(', ');
-    const titles = ['Example', hasReferences && 'Reference answer', `${run.measure === 'reward' ? 'Reward' : 'Correct'} after step ${after}`, 'First', 'Last'];
+    const titles = ['Example', hasReferences && 'Reference answer', `${run.measure === 'reward' ? 'Reward' : 'Correct'} after step ${after}`];
+    titles.push(...compared.map((step) => `After step ${step}`));
     updateChildren(this.head, titles.filter(Boolean).map((title) => el('th', {}, title)));
 
-    const key = (/** @type {ExampleResult} */ example) => EXAMPLE_ORDERS[this.order][1](example, range[0]);
+    /** @param {ExampleResult} example */
+    const key = (example) => {
+      const scores = example.scores.map((score) => score ?? range[0]);
+      return EXAMPLE_ORDERS[this.order][1](scores[places[places.length - 1]] - scores[places[0]], meanOf(scores));
+    };
     const shown = problems.filter((example) => example.question.toLowerCase().includes(this.search.value.toLowerCase()));
     shown.sort((one, other) => key(one) - key(other));
     const format = run.measure === 'reward' ? figure : percent;
@@ -95,7 +109,8 @@ class ExamplesView {
       const toggle = (/** @type {any} */ event) => this.toggle(example, event.target);
       const button = el('button', { class: 'link question problem', 'aria-expanded': String(this.opened.has(example.name)), onclick: toggle }, example.question);
       const cells = [button, hasReferences && example.reference, strip(steps, example.scores, { range, format })].filter((cell) => cell !== false);
-      const scores = firstAndLastScore(example).map((score) => el('td', { class: 'number' }, score == null ? 'unscored' : format(score)));
+      const text = (/** @type {number} */ at) => (example.scores[at] == null && example.right[at] != null ? 'unscored' : format(example.scores[at]));
+      const scores = places.map((at) => el('td', { class: 'number' }, text(at)));
       return [el('tr', {}, cells.map((cell) => el('td', {}, cell)), scores), this.opened.get(example.name) ?? []].flat();
     });
     keepingFocus(() => this.body.replaceChildren(...rows));
@@ -116,9 +131,10 @@ class ExamplesView {
     button.closest('tr')?.after(row);
 
     const { run, results } = this.loaded;
-    const evaluated = results.steps.filter((_, at) => example.right[at] != null);
-    for (const step of new Set([...evaluated.slice(0, 1), ...evaluated.slice(-1)])) {
-      const content = await groupCards(run, { purpose: 'eval', step }, (group) => group.problem === example.name);
+    for (const step of this.comparedSteps(results)) {
+      const group = askGroups(run, 'eval', step).then((groups) => groups.find((one) => one.problem === example.name));
+      const isIncluded = example.right[results.steps.indexOf(step)] != null;
+      const content = [await groupCards(run, group), !isIncluded && el('p', { class: 'soft' }, "This evaluation didn't include the example.")].flat();
       pair.append(el('div', {}, el('h3', {}, `After step ${step}`), content));
     }
   }

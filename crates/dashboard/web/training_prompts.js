@@ -161,5 +161,5 @@ function trainingPromptRow(run, { name, question, reference, groups }) {
  */
 async function sampledGroupColumn(run, { step, number }) {
   const heading = el('h3', {}, el('a', { href: address({ view: 'completions', round: `train ${step}` }) }, `Step ${step}`));
-  return el('div', {}, heading, await groupCards(run, { purpose: 'train', step }, (group) => group.number === number));
+  return el('div', {}, heading, await groupCards(run, askGroup(run, step, number)));
 }

@@ -5,60 +5,10 @@
 /** A run on spot machines has many changes. All of them are marked, but only the newest are spelled out. */
 const MAX_LISTED_WORKER_CHANGES = 5;
 
-/** @type {WeakMap<object[], WorkerChange[]>} */
-const workerChangesBySteps = new WeakMap();
-
-/**
- * Compares the workers of consecutive steps. A step's activity includes those that left during it.
- * @param {any[]} steps
- */
-function recordedWorkerChanges(steps) {
-  const timed = steps.filter((record) => record.activity.length);
-  /** @type {string[][]} */
-  const names = timed.map((record) => record.activity.map((/** @type {WorkerActivity} */ worker) => worker.worker_id));
-  return timed.flatMap((record, at) => {
-    const absentIn = (/** @type {number} */ other) => names[at].filter((worker) => names[other] && !names[other].includes(worker));
-    const change = (/** @type {string} */ verb) => (/** @type {string} */ worker) => ({ step: record.step - 1, worker, verb });
-    return [...absentIn(at - 1).map(change('joined')), ...absentIn(at + 1).map(change('left'))];
-  });
-}
-
-/**
- * Returns the changes that the coordinator has announced (`crates/scheduler/src/workers/membership.rs`), without the run's first workers.
- * @param {Run} run
- * @returns {WorkerChange[]}
- */
-function announcedWorkerChanges(run) {
-  return (run.now?.events ?? []).flatMap((/** @type {{ step: number, text: string }} */ { step, text }) => {
-    const [, worker, verb] = /^worker (.+?) (joined|left|was drained|was lost)(?: \(|[:;])/.exec(text) ?? [];
-    return worker && !(verb === 'joined' && step === 0) ? [{ step, worker, verb }] : [];
-  });
-}
-
-/**
- * Returns the changes of a run's workers, oldest first. Only the steps are stored, but they show a change late, and a quick restart
- * not at all.
- * @param {Run} run
- */
-function workerChanges(run) {
-  const announced = announcedWorkerChanges(run);
-  /** @param {WorkerChange} change */
-  const isAnnounced = ({ step, worker, verb }) => {
-    const own = announced.filter((other) => other.worker === worker && (other.verb === 'joined') === (verb === 'joined'));
-    // A worker that has joined may take several steps to load the model.
-    return own.some((other) => (verb === 'joined' ? other.step <= step : other.step === step));
-  };
-  const recorded = getOrCreate(workerChangesBySteps, run.steps, () => recordedWorkerChanges(run.steps));
-  return [...recorded.filter((change) => !isAnnounced(change)), ...announced].sort((one, other) => one.step - other.step);
-}
-
-/** @param {Run} run */
-const workerMarkers = (run) => workerChanges(run).map(({ step, verb }) => ({ step, label: verb === 'joined' ? '+worker' : '−worker' }));
-
 /** @param {Run[]} runs */
 function workerLines(runs) {
   return runs.flatMap((run, at) => {
-    const texts = workerChanges(run).map(({ step, worker, verb }) => `${worker} ${verb} after step ${step}`);
+    const texts = run.worker_changes.map((/** @type {WorkerChange} */ { step, worker, verb }) => `${worker} ${verb} after step ${step}`);
     if (!texts.length) return [];
     const earlier = texts.length > MAX_LISTED_WORKER_CHANGES ? '…; ' : '';
     const subject = el('b', {}, runs.length > 1 ? `${run.name}: workers changed` : 'Workers changed');

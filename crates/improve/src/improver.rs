@@ -3,7 +3,6 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use serde::Serialize;
 use tina_base::RoundId;
 use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt};
@@ -11,16 +10,16 @@ use tina_model::{Adapter, Decoder};
 use tina_proto::v1::{FinishReason, SamplingParams};
 use tina_reply::ParsedReply;
 use tina_results::{measure::Measure, outcome::Outcome};
-use tina_reward::{
-    CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer,
-    calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
-};
+use tina_reward::{CompletionTokens, CompletionView, OutcomeCache};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
 use tina_scoring::{CompletionToScore, Scorer};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 
-use crate::ImproveError;
+use crate::{
+    ImproveError,
+    satisfaction::{CheckedResponse, CorrectionCheck},
+};
 
 /// The maximum numbers of user corrections and of replayed training examples in one optimizer step.
 const CORRECTIONS_PER_STEP: usize = 12;
@@ -53,24 +52,11 @@ impl TokenizedCorrection {
     }
 }
 
-/// The model's response to the prompt of a correction.
-#[derive(Clone, Debug, Serialize)]
-pub struct CheckedResponse {
-    pub text: String,
-    /// Whether the response satisfies the user's correction: the response matches the answer that
-    /// the user gave as correct, or differs from the answer that the user rated as bad.
-    pub meets: bool,
-}
-
-pub(crate) fn count_satisfied(answers: &[CheckedResponse]) -> usize {
-    answers.iter().filter(|answer| answer.meets).count()
-}
-
 /// A completion from greedy decoding.
 struct GreedyCompletion {
     tokens: Vec<u32>,
     text: String,
-    is_truncated: bool,
+    finish_reason: FinishReason,
 }
 
 /// The examples that are replayed, and those that validate the result.
@@ -85,6 +71,7 @@ pub(crate) struct Improver<'a> {
     config: &'a RunConfig,
     format: &'a ChatFormat,
     corrections: &'a [TokenizedCorrection],
+    checks: Vec<CorrectionCheck<'a>>,
     /// For each correction that rates a model response, the log-prob of that response before
     /// training. The entry is `None` for a correction that gives a reference answer instead.
     first_logprobs: Vec<Option<f32>>,
@@ -142,6 +129,10 @@ impl<'a> Improver<'a> {
             config,
             format,
             corrections,
+            checks: corrections
+                .iter()
+                .map(|one| CorrectionCheck::new(&one.correction, config.eval_verifier()))
+                .collect(),
             first_logprobs: Vec::new(),
             held_out,
             examples: Box::new(examples.filter(can_replay)),
@@ -300,7 +291,7 @@ impl<'a> Improver<'a> {
                         ),
                         tokens: CompletionTokens::Ids(&completion.tokens),
                         reference: &example.reference,
-                        truncated: completion.is_truncated,
+                        truncated: completion.finish_reason == FinishReason::Length,
                         outcomes: OutcomeCache::default(),
                     };
                     CompletionToScore {
@@ -328,52 +319,18 @@ impl<'a> Improver<'a> {
             max_tokens = max_tokens.max(tokenized.sequence.target_count() as u32);
         }
         let completions = self.complete(prompts, max_tokens)?;
-        let answers = self.corrections.iter().zip(completions);
-        Ok(answers
-            .map(|(tokenized, completion)| self.compare(&tokenized.correction, &completion))
-            .collect())
-    }
 
-    fn compare(&self, correction: &Correction, completion: &GreedyCompletion) -> CheckedResponse {
-        let text = completion.text.trim();
-        let wanted = ExpectedCall::from_reference(&correction.answer);
-        let format = self.format.text.tokenizer.reply_format();
-        let reply = ParsedReply::new(
-            text,
-            &correction.prompt,
-            format,
-            self.config.reasoning_mode(),
-        );
-        let calls = parse_completion_calls(&reply, &wanted);
-        let judge = if correction.is_correct() {
-            self.config.eval_verifier()
-        } else {
-            None
-        };
-        let is_same = if wanted.is_empty() {
-            let judged = |judge: tina_reward::Verifier| {
-                judge.verify(&ReferenceAnswer::read(&correction.answer), &reply)
-            };
-            // The user may have rated a response that was truncated at a lower token limit.
-            let continues_rated = !correction.is_correct()
-                && completion.is_truncated
-                && text.starts_with(&correction.answer);
-            text == correction.answer
-                || continues_rated
-                || judge.is_some_and(|judge| judged(judge).outcome.reason().is_none())
-        } else {
-            score_tool_calls(&wanted, &calls) >= 1.0
-        };
-
-        let shown: Vec<String> = calls.iter().map(ToString::to_string).collect();
-        CheckedResponse {
-            text: if calls.is_empty() {
-                text.to_owned()
-            } else {
-                shown.join("\n")
-            },
-            meets: is_same == (correction.reward >= 0.5),
+        let mut checked = Vec::new();
+        for (check, completion) in self.checks.iter_mut().zip(completions) {
+            let reply = ParsedReply::new(
+                completion.text.trim(),
+                &check.correction.prompt,
+                self.format.text.tokenizer.reply_format(),
+                self.config.reasoning_mode(),
+            );
+            checked.push(check.check(&reply, completion.finish_reason));
         }
+        Ok(checked)
     }
 
     /// Generates with greedy, unconstrained decoding, as `tina serve` does.
@@ -417,7 +374,7 @@ impl<'a> Improver<'a> {
         let read = done.into_iter().map(|(_, completion)| {
             Ok(GreedyCompletion {
                 text: self.scorer.decode(&completion.tokens, &text.tokenizer)?,
-                is_truncated: completion.finish_reason() == FinishReason::Length,
+                finish_reason: completion.finish_reason(),
                 tokens: completion.tokens,
             })
         });

@@ -2,7 +2,8 @@
 //!
 //! - [`Improvement`] reads the run, and stores the new adapter.
 //! - `rounds` decides how long to train and which adapter to keep.
-//! - `improver` trains and evaluates, `held_out` compares, and `report` has the results.
+//! - `improver` trains and evaluates. `satisfaction` checks the responses to the corrections, `held_out`
+//!   compares the other results, and `report` has both.
 //!
 //! The run's adapters change only after an evaluation shows that the held-out result hasn't dropped
 //! by more than [`ImproveOptions::tolerance`] allows.
@@ -13,11 +14,12 @@ mod improvement;
 mod improver;
 mod report;
 mod rounds;
+mod satisfaction;
 
 pub use self::{
     error::ImproveError,
     improvement::{Improvement, TrainablePolicy},
-    improver::CheckedResponse,
     report::{CorrectionResult, ImprovementReport},
     rounds::ImproveOptions,
+    satisfaction::CheckedResponse,
 };

@@ -5,7 +5,8 @@ use tina_reward::calls::display_reference;
 
 use crate::{
     held_out::HeldOut,
-    improver::{CheckedResponse, TokenizedCorrection, count_satisfied},
+    improver::TokenizedCorrection,
+    satisfaction::{CheckedResponse, count_satisfied},
 };
 
 #[derive(Debug, Serialize)]

@@ -7,7 +7,8 @@ use tina_run::improvement::ImproveProgress;
 use crate::{
     ImproveError,
     held_out::HeldOut,
-    improver::{CheckedResponse, Improver, count_satisfied},
+    improver::Improver,
+    satisfaction::{CheckedResponse, count_satisfied},
 };
 
 #[derive(Clone, Copy)]

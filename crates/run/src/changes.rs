@@ -94,7 +94,7 @@ fn list_with(
     all
 }
 
-fn program_changes(was: &Stage, is: &Stage) -> Vec<Change> {
+pub(crate) fn program_changes(was: &Stage, is: &Stage) -> Vec<Change> {
     let files = is.digests.programs.changed_since(&was.digests.programs);
     let mut changes = Vec::from_iter(files.iter().map(|file| Change::Content(file.to_string())));
 

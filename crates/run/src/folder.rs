@@ -58,6 +58,9 @@ pub const EXAMPLES_FILE: &str = "prepared-examples.jsonl.gz";
 /// it.
 pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
 
+/// The report of the last `tina improve`, as `--json` prints it.
+pub const IMPROVEMENT_REPORT_FILE: &str = "last-improvement.json";
+
 /// The conversation log of `tina serve --keep-conversations`.
 pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
@@ -103,6 +106,7 @@ const RUN_FILES: &[&str] = &[
     CHECKPOINTS,
     LOGS,
     "report.html",
+    IMPROVEMENT_REPORT_FILE,
     TENSORBOARD,
     "wandb",
     STAGING,

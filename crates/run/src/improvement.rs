@@ -8,8 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use serde_json::Value;
+use tina_base::atomic_file::replace_file;
+
 use crate::{
     atomic::replace_folder,
+    folder::{ADAPTERS, IMPROVEMENT_REPORT_FILE},
     links::{self, LINKS, point},
 };
 
@@ -76,6 +80,20 @@ pub fn current_improvement(folder: &Path) -> Option<String> {
 /// Returns whether this is the name of an adapter that `tina improve` has made.
 pub fn is_improvement(name: &str) -> bool {
     name.starts_with(PREFIX)
+}
+
+/// Keeps the JSON report of `tina improve`, so that the dashboard can show it later.
+pub fn save_report(run_dir: &Path, json: &str) -> io::Result<()> {
+    replace_file(&run_dir.join(IMPROVEMENT_REPORT_FILE), format!("{json}\n"))
+}
+
+/// Returns the last report, unless `best` has moved since, as it does when the run is resumed.
+pub fn last_report(run_dir: &Path) -> Option<Value> {
+    let json = fs::read(run_dir.join(IMPROVEMENT_REPORT_FILE)).ok()?;
+    let report: Value = serde_json::from_slice(&json).ok()?;
+    let best = links::target(&run_dir.join(ADAPTERS), "best").ok();
+    let is_current = report["adapter"].is_null() || report["adapter"].as_str() == best.as_deref();
+    is_current.then_some(report)
 }
 
 /// Publishes the progress of `tina improve` to other processes, such as the dashboard's server.

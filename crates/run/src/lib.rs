@@ -14,6 +14,8 @@
 //!   one that replaces it.
 //! - [`ProgramIdentity`] tells which code has scored a step. [`working_folder`] remembers where that ran, and
 //!   [`teacher_adapter`] keeps the teacher.
+//! - [`experiment`] tells whether two runs are seeds of one experiment, and [`sweep_table`] stores the
+//!   result of a sweep.
 //! - [`public`] has what may be shown of a run to others.
 //! - [`rollouts`] exports the completions that the steps sampled, and [`sampling`] has their parameters.
 //! - [`examples`] loads its dataset, and `upgrade` brings whatever is read into today's format.
@@ -28,6 +30,7 @@ pub mod attempt;
 pub mod changes;
 pub mod corrections;
 pub mod examples;
+pub mod experiment;
 pub mod folder;
 pub mod fork;
 mod identity;
@@ -45,6 +48,7 @@ pub mod sampling;
 pub mod settings_history;
 pub mod status;
 mod stop_requests;
+pub mod sweep_table;
 pub mod teacher_adapter;
 mod upgrade;
 pub mod usage_example;

@@ -36,6 +36,30 @@ impl Scheduler {
         }
     }
 
+    /// Passes the time up to `now`, in which the coordinator itself didn't run. Nobody else is late or
+    /// slow because of that, so it counts as waiting, and the deadlines move.
+    pub fn skip_stall(&mut self, now: Duration) {
+        let stall = now.saturating_sub(self.now);
+        self.now += stall;
+        self.waits_until += stall;
+        self.timeline.phases.wait += stall.as_secs_f64();
+
+        for worker in self.workers.open.values_mut() {
+            worker.last_seen += stall;
+            worker.progress += stall;
+        }
+        if let Some(learner) = &mut self.learner {
+            learner.last_seen += stall;
+            learner.progress += stall;
+        }
+        if let Some(since) = &mut self.missing_since {
+            *since += stall;
+        }
+        if !self.begun {
+            self.step_since += stall;
+        }
+    }
+
     /// Whether a resumed run has all its results on disk, and has waited long enough for a learner.
     ///
     /// If the coordinator crashed after telling the other processes to exit, none of them will

@@ -646,6 +646,23 @@ fn a_run_without_workers_in_mid_step_ends_after_the_start_timeout_and_not_before
 }
 
 #[test]
+fn a_stall_of_the_coordinator_is_nobody_else_s_time_or_silence() {
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    let before = fixture.scheduler.phase_times();
+    fixture.now += Duration::from_secs(43);
+    fixture.scheduler.skip_stall(fixture.now);
+
+    fixture.wait(1);
+    assert_eq!(fixture.status("w0").state_code(), v1::WorkerState::Ready);
+    let after = fixture.scheduler.phase_times();
+    assert!((after.wait - before.wait - 43.0).abs() < 0.01, "{after:?}");
+    assert!(after.sample - before.sample < 1.01, "{after:?}");
+
+    fixture.wait(43);
+    assert_eq!(fixture.status("w0").state_code(), v1::WorkerState::Lost);
+}
+
+#[test]
 fn a_pause_lets_a_run_wait_for_its_workers() {
     let mut fixture = SchedulerFixture::with_workers(&[8]);
     fixture.send(Event::Pause);

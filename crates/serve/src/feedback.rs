@@ -22,8 +22,9 @@ use tina_run::{
 use crate::{
     ApiError, ServedModel,
     choice::Choice,
-    corrections::CorrectionFormat,
+    corrections::{CorrectionFormat, CorrectionRow},
     corrections_file::{CorrectionsFile, Entry, append},
+    messages,
     reply::Reply,
     request::Fields,
 };
@@ -145,7 +146,8 @@ impl Feedback {
                 .filter_map(|line| read(&line))
                 .find(|one| one.id == id)
         };
-        let message = "no recent response has this id; use `tina serve --keep-conversations` to keep all responses, even across restarts";
+        let message = "no recent response has this id; send its `question` or `prompt` instead, or start `tina serve RUN \
+                       --keep-conversations`, which keeps all responses, even across restarts";
         found.or_else(kept).ok_or_else(|| ApiError {
             status: 404,
             ..ApiError::field("id", message)
@@ -161,32 +163,47 @@ fn run_feedback(served: &ServedModel) -> Result<&Feedback, ApiError> {
         .ok_or_else(|| ApiError::new(404, message))
 }
 
-/// Handles `POST /v1/feedback` by appending a correction to the run's corrections file. The request
-/// either refers to an earlier response by `id`, or gives the `prompt` and the model's answer
-/// (`rated`) itself.
-pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
-    let (feedback, fields) = (run_feedback(served)?, Fields(body));
+/// Returns the row for the input that a request names, and the model's answer to it. The request either
+/// refers to an earlier response by `id`, or gives the input and the answer (`rated`) itself.
+fn answered_input(
+    fields: Fields<'_>,
+    feedback: &Feedback,
+    served: &ServedModel,
+) -> Result<(CorrectionRow, Option<Value>), ApiError> {
     let rows = feedback.format(served);
-    let (mut row, given) = match (fields.get::<String>("id")?, fields.get::<String>("prompt")?) {
-        (Some(id), None) => {
+    let rated = fields.value("rated").cloned();
+    let id = fields.get::<String>("id")?;
+    let question = fields.get::<String>("question")?;
+    match (id, question, fields.get::<String>("prompt")?) {
+        (Some(id), None, None) => {
             let found = feedback.find(&id)?;
             let text = &served.format.text;
             let prompt = (text.tokenizer).decode(&found.prompt_tokens, text.chat.is_none())?;
             let index = fields.get("index")?.unwrap_or(0);
             let given = found.answers.into_iter().nth(index);
-            (rows.row(&prompt, found.messages, Some(found.tools)), given)
+            Ok((rows.row(&prompt, found.messages, Some(found.tools)), given))
         }
-        (None, Some(prompt)) => (
-            rows.row(&prompt, None, None),
-            fields.value("rated").cloned(),
-        ),
-        _ => {
-            return Err(ApiError::field(
-                "id",
-                "give either the response's `id` or a `prompt`",
-            ));
+        (None, Some(question), None) => {
+            // The prompt is the one that this server builds, which depends on `--training-prompt`.
+            let conversation = vec![json!({"role": "user", "content": question})];
+            let body = Map::from_iter([("messages".to_owned(), json!(conversation))]);
+            let (format, template) = (&served.format, served.prompt_template.as_ref());
+            let prompt = messages::text(Fields(&body), &format.tools, format, template)?;
+            Ok((rows.row(&prompt, Some(conversation), None), rated))
         }
-    };
+        (None, None, Some(prompt)) => Ok((rows.row(&prompt, None, None), rated)),
+        _ => Err(ApiError::field(
+            "id",
+            "give exactly one of the response's `id`, a `question` and a `prompt`",
+        )),
+    }
+}
+
+/// Handles `POST /v1/feedback` by appending a correction to the run's corrections file.
+pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
+    let (feedback, fields) = (run_feedback(served)?, Fields(body));
+    let rows = feedback.format(served);
+    let (mut row, given) = answered_input(fields, feedback, served)?;
     let field = if fields.value("answer").is_some() {
         "answer"
     } else {
@@ -201,7 +218,7 @@ pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Val
         (None, Some(0.0..=1.0), None) => {
             return Err(ApiError::field(
                 "index",
-                "there is no response to rate at this index; give the index of one of the response's choices, or send `rated` with `prompt`",
+                "there is no response to rate at this index; give the index of one of the response's choices, or send `rated` with `question` or `prompt`",
             ));
         }
         _ => {

@@ -10,7 +10,7 @@
 //! - `plan` validates the members and chooses their devices. `changes` finds what would make members
 //!   incomparable.
 //! - `queue` runs the members as `tina up` processes, and `results` reads their journals.
-//! - `report` ranks the settings, and `error` has the reasons for failing.
+//! - `report` ranks the settings, `table` formats that, and `error` has the reasons for failing.
 
 mod changes;
 pub mod comparison;
@@ -21,6 +21,7 @@ mod plan;
 mod queue;
 mod report;
 mod results;
+mod table;
 
 use std::path::PathBuf;
 
@@ -62,6 +63,7 @@ pub async fn run(
     note: &dyn Fn(String),
 ) -> Result<Report, SweepError> {
     let mut results = Results::read(plan)?;
+    Report::save_interim(plan, &results, note);
     let queue = Queue::new(plan, stops);
     while !queue.is_stopping() {
         let jobs = next_jobs(&results.progress(), plan.first_rung);
@@ -70,5 +72,9 @@ pub async fn run(
         }
         queue.run(jobs, &mut results, note).await?;
     }
-    Report::new(plan, &results)
+
+    let mut report = Report::new(plan, &results)?;
+    report.update_winner_config(plan)?;
+    report.save_table(note);
+    Ok(report)
 }

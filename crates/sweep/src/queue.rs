@@ -21,7 +21,7 @@ use tina_run::{
 use tokio::{process::Command, sync::watch, time::Instant};
 
 use crate::{
-    SweepError, changes,
+    Report, SweepError, changes,
     halving::Job,
     plan::{Member, Plan},
     results::Results,
@@ -79,6 +79,7 @@ impl<'a> Queue<'a> {
                 Err(error) => results.record_failure(job, error),
             }
             note(results.describe(job));
+            Report::save_interim(self.plan, results, note);
         }
     }
 

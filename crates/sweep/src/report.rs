@@ -76,6 +76,10 @@ pub struct RunReport {
     pub step: Option<u64>,
     pub score: Option<f64>,
     pub error: Option<String>,
+    #[serde(skip)]
+    pub(crate) run_id: Option<String>,
+    #[serde(skip)]
+    pub(crate) steps_done: u64,
 }
 
 /// A setting with its members' results, and the last rung in which they have one.
@@ -128,6 +132,8 @@ impl<'a> Standing<'a> {
                 step,
                 score: step.map(|step| result.progress.scores[&step]),
                 error: result.error.as_ref().map(ToString::to_string),
+                run_id: result.run_id.clone(),
+                steps_done: result.progress.steps_done,
             }
         };
         let runs: Vec<RunReport> = self.members().map(run).collect();
@@ -168,7 +174,6 @@ impl<'a> Standing<'a> {
 }
 
 impl Report {
-    /// Also writes the winner's config, or removes that of an earlier table if there is no winner.
     pub(crate) fn new(plan: &Plan, results: &Results<'_>) -> Result<Self, SweepError> {
         let settings = plan.settings.iter().zip(&results.members);
         let mut standings: Vec<Standing<'_>> = settings
@@ -196,26 +201,14 @@ impl Report {
             settings.push(other.report(paired_difference(&scores, &best_scores, scale)));
         }
 
-        let is_finished = next_jobs(&results.progress(), plan.first_rung).is_empty();
-        let winner = best
-            .members()
-            .find(|(_, one)| one.progress.evaluated_step(Rung(0)).is_some());
-        let winner_config = match winner {
-            Some((member, _)) if is_finished => Some(write_winner(plan, member)?),
-            _ => {
-                remove_winner(plan)?;
-                None
-            }
-        };
-
         let mut report = Self {
             folder: plan.folder.clone(),
             metric: measure,
             examples: best.setting.members[0].config().eval_examples(),
             settings,
-            winner_config,
+            winner_config: None,
             caveats: Vec::new(),
-            is_finished,
+            is_finished: next_jobs(&results.progress(), plan.first_rung).is_empty(),
         };
         report.caveats = report.own_caveats();
         report.caveats.extend(changed_reward_caveats(plan)?);
@@ -225,6 +218,36 @@ impl Report {
             .caveats
             .extend(standings.iter().filter_map(Standing::caveat));
         Ok(report)
+    }
+
+    /// Writes the winner's config, or removes that of an earlier table if there is no winner.
+    pub(crate) fn update_winner_config(&mut self, plan: &Plan) -> Result<(), SweepError> {
+        let best = &self.settings[0];
+        let first = best.runs.iter().find(|run| run.score.is_some());
+        let winner = first.and_then(|run| plan.members().find(|member| member.name() == run.name));
+        match winner {
+            Some(member) if self.is_finished && best.finished => {
+                self.winner_config = Some(write_winner(plan, member)?);
+            }
+            _ => remove_winner(plan)?,
+        }
+        Ok(())
+    }
+
+    /// Lets the dashboard show the results so far. A failure must not stop the training.
+    pub(crate) fn save_interim(plan: &Plan, results: &Results<'_>, note: &dyn Fn(String)) {
+        match Self::new(plan, results) {
+            Ok(report) => report.save_table(note),
+            Err(error) => note(format!("the results so far can't be ranked: {error}")),
+        }
+    }
+
+    pub(crate) fn save_table(&self, note: &dyn Fn(String)) {
+        if let Err(error) = self.table().write(&self.folder) {
+            note(format!(
+                "the table can't be saved for the dashboard: {error}"
+            ));
+        }
     }
 
     fn own_caveats(&self) -> Vec<String> {

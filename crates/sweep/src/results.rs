@@ -30,6 +30,8 @@ const ENDED_FILE: &str = "ended-early.txt";
 
 #[derive(Debug, Default)]
 pub(crate) struct MemberResult {
+    /// This is `None` until the run has started.
+    pub(crate) run_id: Option<String>,
     pub(crate) progress: Progress,
     pub(crate) evals: Vec<EvalRecord>,
     /// The digest of the adapter after the latest step.
@@ -115,6 +117,7 @@ fn read_member(member: &Member) -> Result<MemberResult, SweepError> {
         return Ok(result);
     };
 
+    result.run_id = Some(journal.run_id()?);
     result.evals = journal.evals()?;
     progress.steps_done = journal.steps_done()?;
     let is_evaluated = result

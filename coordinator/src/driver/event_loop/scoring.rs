@@ -325,6 +325,13 @@ impl EventLoop {
     }
 
     fn report_first_error(&mut self, failure: &Failure) {
+        if self.has_just_stalled() {
+            return self.reporter.warn(format!(
+                "the coordinator's pause has interrupted a call of {} ({}). Further failures are only counted",
+                self.reward_name(failure),
+                failure.reason
+            ));
+        }
         self.reporter.warn(format!(
             "{} failed on a completion: {}. Further failures are only counted{}",
             self.reward_name(failure),

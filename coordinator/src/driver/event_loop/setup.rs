@@ -258,6 +258,7 @@ impl EventLoop {
             program_watch: ProgramWatch::new(&programs),
             failures: FailureTracker::default(),
             controls: Controls::default(),
+            stalls: Default::default(),
             in_training: None,
             tokenizer: Arc::new(text.tokenizer),
             max_tokens_limit: u32::try_from(room).unwrap_or(u32::MAX),

@@ -1,70 +1,70 @@
 //! Formats the result of a sweep as a table.
 
-use tina_base::shell;
 use tina_results::{
     measure::{Measure, reward_decimals},
     words,
 };
-use tina_sweep::{Report, SettingReport, comparison::mean};
+use tina_run::sweep_table::{RankedMember, SWEEP_COLUMNS, SweepRow, SweepTable};
 
-use crate::invocation;
+use crate::{Report, RunReport, SettingReport, comparison::mean};
 
-pub(super) fn text(report: &Report) -> String {
-    let (name, unit) = if report.metric.is_graded() {
-        ("Mean reward", "")
-    } else {
-        ("Accuracy", " in %")
-    };
-    let mut lines = vec![format!(
-        "{name} on {} held-out examples{unit}:",
-        report.examples
-    )];
+const HEAD: [&str; SWEEP_COLUMNS] = [
+    "SETTING",
+    "SEEDS",
+    "STEPS",
+    "MEAN",
+    "RANGE",
+    "TO THE BEST (95 %)",
+    "MINUTES",
+    "COST",
+];
+const DIFFERENCE_COLUMN: usize = 5;
 
-    let head = [
-        "SETTING",
-        "SEEDS",
-        "STEPS",
-        "MEAN",
-        "RANGE",
-        "TO THE BEST (95 %)",
-        "MINUTES",
-        "COST",
-    ];
-    let mut rows = vec![head.map(str::to_owned)];
-    rows.extend(
-        report
-            .settings
-            .iter()
-            .map(|setting| row(setting, report.metric)),
-    );
-    if report.settings[0].mean.is_some() && !report.settings[0].has_failed {
-        let label = if report.is_finished {
-            "best"
+impl Report {
+    pub fn table(&self) -> SweepTable {
+        let (name, unit) = if self.metric.is_graded() {
+            ("Mean reward", "")
         } else {
-            "best so far"
+            ("Accuracy", " in %")
         };
-        rows[1][5] = label.to_owned();
-    }
-    lines.extend(words::columns(&rows));
-    lines.push(String::new());
 
-    let runs = report.settings.iter().flat_map(|setting| &setting.runs);
-    lines.extend(
-        runs.filter_map(|run| Some(format!("{} failed: {}", run.name, run.error.as_ref()?))),
-    );
-    lines.extend(report.caveats.iter().cloned());
-    if let Some(config) = &report.winner_config {
-        let path = shell::short_path(config).display().to_string();
-        let (label, tina) = (&report.settings[0].label, invocation::program());
-        lines.push(format!(
-            "To repeat the best setting, {label}:\n  {tina} up {}",
-            shell::argument(&path)
-        ));
+        let mut rows = Vec::new();
+        for setting in &self.settings {
+            rows.push(SweepRow {
+                cells: cells(setting, self.metric),
+                members: setting.runs.iter().map(member).collect(),
+            });
+        }
+        if self.settings[0].mean.is_some() && !self.settings[0].has_failed {
+            let label = if self.is_finished {
+                "best"
+            } else {
+                "best so far"
+            };
+            label.clone_into(&mut rows[0].cells[DIFFERENCE_COLUMN]);
+        }
+
+        let runs = self.settings.iter().flat_map(|setting| &setting.runs);
+        let failures =
+            runs.filter_map(|run| Some(format!("{} failed: {}", run.name, run.error.as_ref()?)));
+        SweepTable {
+            title: format!("{name} on {} held-out examples{unit}", self.examples),
+            head: HEAD.map(str::to_owned),
+            rows,
+            remarks: failures.chain(self.caveats.iter().cloned()).collect(),
+        }
     }
-    lines.join("\n") + "\n"
 }
 
-fn row(setting: &SettingReport, measure: Measure) -> [String; 8] {
+fn member(run: &RunReport) -> RankedMember {
+    RankedMember {
+        name: run.name.clone(),
+        run_id: run.run_id.clone(),
+        steps_done: run.steps_done,
+    }
+}
+
+fn cells(setting: &SettingReport, measure: Measure) -> [String; SWEEP_COLUMNS] {
     let (factor, digits) = if measure.is_graded() {
         (1.0, reward_decimals([measure.floor(), measure.span()]))
     } else {
