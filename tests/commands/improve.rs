@@ -1,8 +1,11 @@
 //! Tests `/v1/feedback` and `tina improve`. `browser` tests the same through the dashboard, with a
-//! real model. `corrections` edits the corrections, and `resume` combines improving with training.
+//! real model. `controls` tests the dashboard with the tiny model. `corrections` edits the
+//! corrections, and `resume` combines improving with training.
 
 mod browser;
+mod controls;
 mod corrections;
+
 mod resume;
 
 use std::{
@@ -168,6 +171,10 @@ fn feedback_is_checked_and_outlasts_a_restart_if_conversations_are_kept() {
         json!({"messages": turns, "rated": rated, "reward": 0.0})
     );
     assert_eq!(saved["corrections"], 1);
+
+    // This form needs no earlier response.
+    let row = json!({"question": "say 1", "rated": "b", "reward": 0.0});
+    assert_eq!(server.post("/v1/feedback", &row).json()["correction"], row);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The commands other than `tina up`. `sequences` runs all of them in random orders.
 
 mod check;
+mod dashboard;
 mod eval;
 mod export;
 mod foreign_adapters;

@@ -7,7 +7,7 @@ use std::fs;
 
 use serde_json::Value;
 use tina_base::RoundId;
-use tina_run::journal::JournalReader;
+use tina_run::{journal::JournalReader, sweep_table::SweepTable};
 
 use crate::fixtures::{Bench, Ended, FOR_GPUS, Up, tina};
 
@@ -141,6 +141,13 @@ fn members_share_their_held_out_examples_and_added_values_train_only_what_is_new
             .trim_end()
             .ends_with("up runs/t-sweep/winner.toml")
     );
+    let stored = SweepTable::read(&bench.path("runs/t-sweep")).unwrap();
+    let printed = extended.stdout.split_whitespace().collect::<String>();
+    assert_eq!(stored.rows.len(), 3);
+    for row in stored.rows {
+        let row = row.cells.concat().replace(' ', "");
+        assert!(printed.contains(&row), "{row}: {printed}");
+    }
     let status = bench.run(&["status", "runs/t-sweep"]).stdout;
     assert_eq!(status.matches("finished  8/8").count(), 6, "{status}");
     assert!(status.contains("learner.lr=0.02 run.seed=2"), "{status}");

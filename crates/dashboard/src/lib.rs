@@ -1,7 +1,7 @@
 //! The web dashboard. It only reads a run's folder, so it works for live, finished and crashed runs
 //! alike.
 //!
-//! The server computes, and the page only draws and formats.
+//! The server computes, and the scripts only draw and format.
 //!
 //! - [`Runs`] implements the JSON API (`api`), and reads each run as an `open_run`.
 //! - `stages`, `workers` and `markers` divide a run's curves. `early_accuracy` completes them, and

@@ -70,7 +70,7 @@ async fn a_run_is_reported_with_its_metrics() {
 
     let problems = get_json(&runs, &format!("problems/{name}"));
     assert_eq!(problems["steps"], serde_json::json!([0, 50, 100]));
-    assert_eq!(problems["change"]["value"], 0.25);
+    assert_eq!(problems["comparisons"][0]["change"]["value"], 0.25);
     let first = &problems["problems"][0];
     assert_eq!(
         (&first["question"], &first["reference"]),
@@ -158,9 +158,9 @@ async fn an_episode_comes_as_its_conversations() {
                     {"role": "user", "text": "Find things."},
                     {"role": "user", "text": "What colour is the door?"},
                 ],
-                "said": said, "tokens": said.len() + 1,
+                "said": said, "calls": ["find"], "tokens": said.len() + 1,
             },
-            {"read": [{"role": "tool", "text": "door: <b>blue</b>"}], "said": "blue", "tokens": 5},
+            {"read": [{"role": "tool", "text": "door: <b>blue</b>"}], "said": "blue", "calls": [], "tokens": 5},
         ])
     );
     assert_eq!(second[0]["said"], "yes");
@@ -401,7 +401,7 @@ fn missing_and_damaged_runs_are_reported() {
     for path in [
         &["run"][..],
         &["run", "..", "0"],
-        &["log", "x", "../config.toml"],
+        &["log", "x", "../config.toml", "0"],
         &[""],
     ] {
         assert_matches!(

@@ -224,6 +224,53 @@ async fn an_episode_is_read_as_a_conversation_and_its_answers_are_coloured() {
 
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
+async fn only_what_the_environment_got_as_a_tool_call_is_called_one() {
+    let call =
+        |name: &str| format!(r#"<tool_call>{{"name": "{name}", "arguments": {{}}}}</tool_call>"#);
+    let responses = [
+        (call("find"), "model, calls find"),
+        (call("find") + &call("open"), "model, calls find, open"),
+        (
+            format!("Let me look.\n{}", call("find")),
+            "model, calls find",
+        ),
+        (
+            format!("<think>Hm.</think>{}", call("find")),
+            "model, calls find",
+        ),
+        (r#"<tool_call>{"name": "find", "argu"#.to_owned(), "model"),
+        (
+            r#"<tool_call>{"name": "find", "arguments": {"a": }</tool_call>"#.to_owned(),
+            "model",
+        ),
+        (call("find") + r#"<tool_call>{"name": "op"#, "model"),
+        (format!("<think>I could write {}", call("find")), "model"),
+        (format!("<think>{}</think>No.", call("find")), "model"),
+    ];
+    let run = FakeRun::begin_environment((1, 1));
+    let turns = responses
+        .iter()
+        .map(|(said, _)| (LOOKED_UP[1].0, said.as_str()));
+    run.episode(1, 0, &[&Vec::from_iter(turns)]);
+    run.record(1, |_| {});
+    let folder = run.end().await;
+    let url = served(folder.path()).await;
+    let mut browser = browser_at(&format!("{url}/#view=completions"), ".answer");
+
+    let shown = browser.eval(
+        "[...document.querySelectorAll('.answer')].map((one) => [one.lastChild.textContent, one.firstChild.textContent])",
+    );
+    assert_eq!(shown, serde_json::json!(responses));
+    // The episode is read without a scroll bar of its own.
+    let episode = "document.querySelector('.episode')";
+    browser.wait(&format!("{episode}.clientHeight > 480"));
+    let scrolls = format!("{episode}.scrollHeight > {episode}.clientHeight");
+    assert_eq!(browser.eval(&scrolls), false);
+    browser.assert_nothing_thrown();
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
 async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
     let run = FakeRun::begin((3, 4));
     run.evaluation(0, &[true, false, false]);
@@ -401,6 +448,7 @@ async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {
         ("curves", "", ".chart canvas"),
         // An early step is used, because its completions still differ from each other.
         ("completions", "&round=train+2", ".sample"),
+        ("timeline", "", ".span"),
         ("prompts", "", ".problem"),
         ("problems", "", "tbody tr"),
         ("config", "", "td"),
@@ -417,7 +465,7 @@ async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {
                 browser.eval(&choose("Colour", "logprob"));
                 browser.wait("document.querySelector('.token')");
             }
-            if let (Some(out), 1200, "curves" | "completions") = (&out, width, view) {
+            if let (Some(out), 1200, "curves" | "completions" | "timeline") = (&out, width, view) {
                 browser.screenshot(&out.join(format!("{view}.webp")));
             }
         }

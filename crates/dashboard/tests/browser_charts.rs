@@ -131,7 +131,7 @@ async fn every_declared_metric_has_a_chart() {
 }
 
 /// Presses the mouse at one fraction of the first plot's width, and releases it at another.
-fn drag(browser: &mut Browser, from: f64, to: f64, clicks: u32) {
+pub(crate) fn drag(browser: &mut Browser, from: f64, to: f64, clicks: u32) {
     let area = browser.eval(&format!(
         "{FIRST_PLOT}.over.getBoundingClientRect().toJSON()"
     ));
@@ -212,7 +212,7 @@ pub(crate) fn assert_step_5_is_marked(browser: &mut Browser, words: &str) {
     assert!(text.as_str().unwrap().contains(words), "{text}");
 }
 
-fn saved_report(run_dir: &Path) -> String {
+pub(crate) fn saved_report(run_dir: &Path) -> String {
     let (report, file) = (save(run_dir).unwrap(), run_dir.join("report.html"));
     assert!(!report.contains("/home/me"));
     fs::write(&file, report).unwrap();
@@ -238,7 +238,7 @@ async fn a_fork_is_marked_in_the_curves_the_comparison_and_a_report() {
         )
     };
     assert_eq!(browser.eval(&column(0)), "Run,child,parent");
-    let results = "Held-out,50 % (step 20),100 % (step 20)";
+    let results = "Held-out,50 % after step 20,100 % after step 20";
     assert_eq!(browser.eval(&column(1)), results);
     browser.eval("document.querySelector('#settings th button').click()");
     assert_eq!(browser.eval(&column(0)), "Run,parent,child");

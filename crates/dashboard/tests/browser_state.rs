@@ -35,7 +35,7 @@ pub(crate) async fn add_run(folder: &Path, name: &str, steps: u64) {
     fs::rename(run.end().await.path(), folder.join(name)).unwrap();
 }
 
-fn edit_config(run_dir: &Path, edit: impl FnOnce(&mut RunConfig)) {
+pub(crate) fn edit_config(run_dir: &Path, edit: impl FnOnce(&mut RunConfig)) {
     let file = run_dir.join(CONFIG_FILE);
     let mut config = RunConfig::from_toml(&fs::read_to_string(&file).unwrap()).unwrap();
     edit(&mut config);

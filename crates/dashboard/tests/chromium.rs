@@ -37,6 +37,7 @@ impl Browser {
                 .success()
         );
         let start = "exec \"$0\" --headless=new --no-sandbox --disable-gpu --remote-debugging-pipe \
+                     --disable-background-networking --disable-component-update --disable-sync --no-first-run \
                      --allow-file-access-from-files --user-data-dir=profile 3<to 4>from 2>log";
         let mut command = Command::new("sh");
         let process = command
@@ -143,6 +144,23 @@ impl Browser {
         let scheme =
             json!({"name": "prefers-color-scheme", "value": if dark { "dark" } else { "light" }});
         self.call("Emulation.setEmulatedMedia", json!({"features": [scheme]}));
+    }
+
+    /// Presses and releases the mouse at a place that a script returns as `[x, y]`. `count` is 2 for
+    /// the second click of a double click.
+    pub(crate) fn click_at(&mut self, place: &str, count: u32) {
+        let place = self.eval(place);
+        for kind in ["mouseMoved", "mousePressed", "mouseReleased"] {
+            let event = json!({"type": kind, "x": place[0], "y": place[1], "button": "left", "clickCount": count});
+            self.call("Input.dispatchMouseEvent", event);
+        }
+    }
+
+    /// Replaces the text of the element that a script returns, as a keyboard does.
+    pub(crate) fn fill(&mut self, element: &str, text: &str) {
+        self.wait(element);
+        self.eval(&format!("{element}.focus(); {element}.select()"));
+        self.call("Input.insertText", json!({"text": text}));
     }
 
     pub(crate) fn press(&mut self, key: &str) {

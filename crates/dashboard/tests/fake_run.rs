@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 use tina_base::{RoundId, Version};
 use tina_config::RunConfig;
@@ -72,13 +72,18 @@ pub(crate) fn mark_as_fork(run_dir: &Path, parent: &str, step: u64, change: &str
 
 /// Makes the run one whose reward was edited after `step`.
 pub(crate) fn mark_as_edited(run_dir: &Path, step: u64) {
+    set_reward_versions(run_dir, &[(0, "old"), (step, "new")]);
+}
+
+/// Records the digest that the reward's file had after each of these steps.
+pub(crate) fn set_reward_versions(run_dir: &Path, versions: &[(u64, &str)]) {
     let config = fs::read_to_string(run_dir.join(CONFIG_FILE)).unwrap();
-    let stage = |after_step: u64, digest: &str| {
+    let stage = |(after_step, digest): &(u64, &str)| {
         let programs = json!({"<b>.py (reward.0.path)": digest});
         let digests = json!({"dataset": "", "teacher": [null, null], "programs": programs});
         json!({"after_step": after_step, "config": config, "digests": digests})
     };
-    let history = json!([stage(0, "old"), stage(step, "new")]);
+    let history = Value::from_iter(versions.iter().map(stage));
     let insert = "INSERT INTO meta VALUES ('settings_history', ?1, 0)";
     let journal = rusqlite::Connection::open(run_dir.join(JOURNAL_FILE)).unwrap();
     journal.execute(insert, [history.to_string()]).unwrap();
@@ -94,6 +99,15 @@ impl FakeRun {
     /// Like `begin`, but the run has an environment.
     pub(crate) fn begin_environment(batch: (u32, u32)) -> Self {
         Self::begin_with(ENVIRONMENT, batch)
+    }
+
+    /// Like `begin`, but the first steps are SFT.
+    pub(crate) fn begin_with_sft(steps: u64, batch: (u32, u32)) -> Self {
+        Self::begin_with(&format!("{CONFIG}[sft]\nsteps = {steps}\n"), batch)
+    }
+
+    pub(crate) fn encode(&self, text: &str) -> Vec<u32> {
+        self.tokenizer.encode(text).unwrap()
     }
 
     fn begin_with(config: &str, batch: (u32, u32)) -> Self {

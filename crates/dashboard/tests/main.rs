@@ -9,9 +9,13 @@
 mod api;
 mod browser;
 mod browser_charts;
+mod browser_examples;
 mod browser_input;
+mod browser_layout;
+mod browser_readings;
 mod browser_state;
 mod chromium;
+mod comparison;
 mod fake_run;
 mod live_server;
 mod metrics;

@@ -1,17 +1,12 @@
 //! Uses the dashboard in a browser to teach a classifier of support messages a fifth class
 //! (department). The messages are synthetic.
 
-#[allow(dead_code, reason = "the page's own tests use the rest")]
-#[path = "../../../crates/dashboard/tests/chromium.rs"]
-mod chromium;
-
 use std::{fs, process::Command, time::Duration};
 
 use serde_json::json;
 
-use self::chromium::Browser;
 use super::ask;
-use crate::fixtures::{Bench, Server};
+use crate::fixtures::{Bench, Server, chromium::Browser};
 
 const THINGS: [&str; 8] = [
     "lamp", "router", "kettle", "camera", "monitor", "speaker", "heater", "scanner",
