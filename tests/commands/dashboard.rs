@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::fixtures::{Bench, ENDLESS, PATIENCE, Role, Server, chromium::Browser, tina};
+use crate::fixtures::{Bench, ENDLESS, PATIENCE, Server, chromium::Browser, tina};
 
 fn browser_at(url: &str) -> Browser {
     let mut browser = Browser::start();
@@ -32,21 +32,18 @@ fn the_printed_url_opens_a_resumed_run_whose_worker_has_not_changed() {
     bench.up(name, &["--set", "run.steps=2"]).finish().summary();
     let port = format!("cluster.dashboard_port={}", free_port());
     let mut command = tina();
-    let (out, error) = (bench.path("up.out"), bench.path("up.log"));
+    let out = bench.path("up.out");
     command
         .current_dir(bench.path("."))
         .args(["up", "run.toml", "--resume", "--set", &port])
         .args(["--set", &format!("run.name={name}")])
         .args(ENDLESS)
-        .stdout(fs::File::create(&out).unwrap())
-        .stderr(fs::File::create(&error).unwrap());
-    let _up = Role(command.spawn().unwrap());
+        .stdout(fs::File::create(&out).unwrap());
+    let _up = bench.spawn_role(command);
 
     let began = Instant::now();
     let url = loop {
-        let printed = [&out, &error]
-            .map(|file| fs::read_to_string(file).unwrap())
-            .concat();
+        let printed = fs::read_to_string(&out).unwrap();
         let rest = printed.split_once("dashboard: ").map(|(_, rest)| rest);
         if let Some((url, _)) = rest.and_then(|rest| rest.split_once('\n')) {
             break url.to_owned();

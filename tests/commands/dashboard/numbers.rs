@@ -21,12 +21,13 @@ const SETTINGS: &str = "--set reward=[{kind='external',command=['python3','rewar
                         --set algorithm.prompts_per_step=3 --set algorithm.completions_per_prompt=4";
 
 /// Points at each step of each chart, and returns the chart's field and unit with all that it has said.
-const READ_CHARTS: &str = "[...document.querySelectorAll('.chart')].map(({ chart }) => {
+const READ_CHARTS: &str = "Array.fromAsync(document.querySelectorAll('.chart'), async ({ chart }) => {
     chart.draw();
+    // uPlot sets its scales in a microtask.
+    await null;
     const said = () => [chart.box.querySelector('output').value, chart.box.querySelector('.reading small').textContent];
     const readings = [said()];
     for (const step of chart.plot.data[0]) {
-      chart.plot.batch(() => {});
       chart.plot.setCursor({ left: chart.plot.valToPos(step, 'x'), top: 10 });
       readings.push(said());
     }
@@ -104,6 +105,14 @@ fn field<'a>(record: &'a Value, path: &str) -> &'a Value {
     })
 }
 
+/// Ties go to the later step, and the base model doesn't compete.
+fn best_step(status: &Value) -> f64 {
+    let trained = list(&status["evals"]).iter().skip(1);
+    let best = trained
+        .max_by(|one, other| number(&one["accuracy"]).total_cmp(&number(&other["accuracy"])));
+    number(&best.unwrap()["step"])
+}
+
 fn assert_header(browser: &mut Browser, status: &Value) {
     let parts = texts(browser, "#state span:not(.badge)");
     let last = list(&status["evals"]).last().unwrap();
@@ -115,7 +124,7 @@ fn assert_header(browser: &mut Browser, status: &Value) {
     let [mean, low, high] =
         ["accuracy", "accuracy_low", "accuracy_high"].map(|name| percent(&last[name]));
     assert_numbers(&parts[1], &[mean, low, high, number(&last["step"])], 0.05);
-    assert_numbers(&parts[2], &[number(&status["best_step"])], 0.0);
+    assert_numbers(&parts[2], &[best_step(status)], 0.0);
     assert_numbers(&parts[3], &[number(&status["elapsed_seconds"])], 0.5);
 }
 
@@ -225,8 +234,9 @@ fn assert_experiment(row: &[String], seeds: &[Value]) {
         ends
     };
 
-    for (cell, name) in [(&row[1], "step"), (&row[2], "best_step")] {
-        let evaluated = Vec::from_iter(seeds.iter().map(|status| number(&status[name])));
+    let last_step: fn(&Value) -> f64 = |status| number(&status["step"]);
+    for (cell, step_of) in [(&row[1], last_step), (&row[2], best_step)] {
+        let evaluated = Vec::from_iter(seeds.iter().map(step_of));
         let records = seeds.iter().zip(&evaluated);
         let accuracies =
             records.map(|(status, step)| percent(&record(&status["evals"], *step)["accuracy"]));
