@@ -172,6 +172,8 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
 
     // The coordinator shuts down before the last step.
     let _folder = run.end().await;
+    browser.wait_for_text("#remarks summary", "1 note");
+    browser.eval("document.querySelector('#remarks summary').click()");
     browser.wait("document.getElementById('notes').innerText.includes('before its last step')");
     assert_eq!(browser.thrown, Vec::<String>::new());
 }

@@ -26,7 +26,6 @@ fn point_at(browser: &mut Browser, step: u64) -> String {
 async fn add_run(folder: &Path, name: &str, steps: u64, reward: impl Fn(u64) -> f64) {
     let run = FakeRun::begin((1, 1));
     for step in 1..=steps {
-        run.step(step);
         run.record(step, |one| {
             one.metrics.set(Metric::RewardMean, reward(step))
         });

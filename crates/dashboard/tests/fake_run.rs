@@ -103,7 +103,8 @@ impl FakeRun {
 
     /// Like `begin`, but the first steps are SFT.
     pub(crate) fn begin_with_sft(steps: u64, batch: (u32, u32)) -> Self {
-        Self::begin_with(&format!("{CONFIG}[sft]\nsteps = {steps}\n"), batch)
+        let config = CONFIG.replace("steps = 100", &format!("steps = {}", steps.max(100)));
+        Self::begin_with(&format!("{config}[sft]\nsteps = {steps}\n"), batch)
     }
 
     pub(crate) fn encode(&self, text: &str) -> Vec<u32> {

@@ -224,7 +224,7 @@ class GroupSection {
     const reference = hasReference && el('span', {}, 'reference answer: ', el('b', {}, group.reference));
     this.results = el('span', { class: 'soft' });
     this.error = el('p', { class: 'error' });
-    this.cards = el('div', { class: this.isTask || group.target ? 'samples episodes' : 'samples' });
+    this.cards = el('div', { class: group.target ? null : this.isTask ? 'samples episodes' : 'samples' });
     const header = el('header', {}, el('h3', {}, folded(group.question)), reference, this.results, toggle);
     this.element = el('section', { class: this.isTask ? 'group of-task' : 'group' }, header, prompt, this.error, this.cards);
   }

@@ -18,7 +18,8 @@ for line in sys.stdin:
 
 const SETTINGS: &str = "--set reward=[{kind='external',command=['python3','reward.py']}] --set run.steps=12 \
                         --set sft.steps=5 --set eval.every=4 --set data.held_out=8 --set eval.examples=8 \
-                        --set algorithm.prompts_per_step=3 --set algorithm.completions_per_prompt=4";
+                        --set sampling.max_tokens=16 --set algorithm.prompts_per_step=3 \
+                        --set algorithm.completions_per_prompt=4";
 
 /// Points at each step of each chart, and returns the chart's field and unit with all that it has said.
 const READ_CHARTS: &str = "Array.fromAsync(document.querySelectorAll('.chart'), async ({ chart }) => {
