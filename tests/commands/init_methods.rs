@@ -213,6 +213,7 @@ fn the_held_out_examples_are_the_datasets_own_validation_split_or_whole_groups()
     write(&bench, "a.csv", header, &rows.join("\n"));
     let own_split = [
         "held_out_filter = ['split in [\"Valid\"]']",
+        "the held-out examples are from the validation split",
         "120 examples to train on, 40 held out",
     ];
     assert_has(&init(&bench, "a.csv"), &own_split);
@@ -244,6 +245,62 @@ fn the_held_out_examples_are_the_datasets_own_validation_split_or_whole_groups()
             "held_out_source = \"set/dev.csv\"",
             "40 examples to train on, 40 held out",
         ],
+    );
+}
+
+#[test]
+fn a_validation_file_may_have_a_column_of_split_names() {
+    let bench = Bench::new();
+    let header = "question,answer,split\n";
+    write(&bench, "set/train.csv", header, "{n} + 1?,{n},train");
+    write(&bench, "set/dev.csv", header, "{n} - 1?,{n},dev");
+    assert_has(
+        &init(&bench, "set"),
+        &[
+            "held_out_source = \"set/dev.csv\"",
+            "40 examples to train on, 40 held out",
+        ],
+    );
+}
+
+#[test]
+fn only_sft_leaves_out_a_row_whose_worked_answer_is_too_long() {
+    let bench = Bench::new();
+    let long = "we add and add ".repeat(20);
+    let header = format!("question,answer,solution\n7 + 1?,8,{long}8\n");
+    write(&bench, "a.csv", &header, "{n} + 0?,{n},it stays {n}");
+    assert_has(
+        &init(
+            &bench,
+            "a.csv --method sft+grpo --solution solution --answer answer",
+        ),
+        &[
+            "max_target_tokens = 116",
+            "31 examples to train on, 10 held out",
+        ],
+    );
+    let ended = bench.run(&["data", "t.toml"]);
+    assert_has(&(ended.stdout + &ended.stderr), &["data.max_target_tokens"]);
+}
+
+#[test]
+fn thinking_is_turned_off_only_for_targets_that_are_trained_on() {
+    let bench = Bench::new();
+    let path = bench.path("model/tokenizer_config.json");
+    let config = fs::read_to_string(&path).unwrap();
+    let switch = "{% endif %}{% if enable_thinking is false %}{% endif %}";
+    fs::write(path, config.replace("{% endif %}", switch)).unwrap();
+    write(
+        &bench,
+        "a.csv",
+        "text,label\n",
+        "i like {n},good\ni hate {n},bad",
+    );
+
+    assert_has(&init(&bench, "a.csv"), &["enable_thinking = false"]);
+    assert_has(
+        &init(&bench, "a.csv --method grpo"),
+        &["!enable_thinking = false"],
     );
 }
 

@@ -79,3 +79,13 @@ fn a_reward_that_cannot_be_imported_is_a_warning_and_need_not_be_run() {
     assert_eq!(skipped.status, Some(0));
     assert!(!skipped.stderr.contains("warning"), "{}", skipped.stderr);
 }
+
+#[test]
+fn rival_rewards_call_no_answer_incorrect() {
+    let bench = bench();
+    let rivals = "--set=reward=[{kind='python', path='r.py', name='tidy', function='tidy'}, \
+                  {kind='python', path='r.py', name='checked', function='checked'}]";
+    let printed = bench.run(&[&DATA[..3], &[rivals]].concat()).stdout;
+    assert!(printed.contains("tidy: mean 0.500"), "{printed}");
+    assert!(!printed.contains("no answer is correct"), "{printed}");
+}

@@ -203,7 +203,21 @@ fn only_messages_in_the_column_prompt_make_a_reward_conversational() {
 }
 
 #[test]
-fn a_trl_function_that_raises_on_one_completion_scores_the_others_together() {
+fn a_completion_that_raises_does_not_shift_the_groups_of_a_function_that_slices() {
+    let code = r"
+def compute_score(completions, **kwargs):
+    numbers = [int(text) for text in completions]
+    groups = [numbers[at : at + 2] for at in range(0, len(numbers), 2)]
+    return [number / max(group) for group in groups for number in group]
+";
+    let line = |(group, text)| json!({"group": group, "completion": text});
+    let input = [("a", "1"), ("a", "two"), ("b", "4"), ("b", "8")].map(line);
+    let output = run(&[("r.py", code)], "", &input);
+    assert_eq!(scores(&output), json!([1.0, null, 0.5, 1.0]));
+}
+
+#[test]
+fn a_trl_function_that_raises_on_one_completion_scores_the_intact_groups_together() {
     let code = r"
 def logged(function):
     return lambda *args, **kwargs: function(*args, **kwargs)
@@ -215,7 +229,7 @@ def compute_score(completions, **kwargs):
     let line = |(group, text)| json!({"group": group, "completion": text});
     let input = [("a", "3"), ("b", "6"), ("b", "six"), ("c", "6"), ("c", "9")].map(line);
     let output = run(&[("r.py", code)], "", &input);
-    assert_eq!(scores(&output), json!([0.75, 1.5, null, 1.5, 2.25]));
+    assert_eq!(scores(&output), json!([1.0, 6.0, null, 2.0, 3.0]));
     let reason = lines(&output)[2]["not_judged"]["python"].to_string();
     assert!(reason.contains("ValueError at r.py:7"), "{reason}");
 }

@@ -126,6 +126,21 @@ fn a_group_that_was_trained_on_is_not_held_out() {
 }
 
 #[test]
+fn a_validation_row_is_not_held_out_if_its_group_was_trained_on() {
+    let sets = ["data.held_out_by=group", DEV, "data.held_out=3"];
+    let held_out = numbers(load(&sets).held_out(usize::MAX));
+    // The training row with this number is in the same group.
+    let group = held_out.first().unwrap() % 10;
+    let mut separation = Separation::default();
+    separation
+        .trained
+        .extend([PromptHash::new(&group.to_string())]);
+
+    let others = numbers(load_with(&sets, &separation).unwrap().held_out(usize::MAX));
+    assert!(others.len() == 3 && !groups(&others).contains(&group));
+}
+
+#[test]
 fn a_key_that_selects_nothing_or_everything_is_named() {
     for (sets, words) in [
         (

@@ -26,7 +26,7 @@ use crate::{
     leaks,
     prompts::{Instruction, InstructionPlace, PromptFormat},
     rewards::Rewards,
-    schedule::Schedule,
+    schedule::{DatasetStats, Schedule},
     validation::ValidationSplit,
 };
 
@@ -38,6 +38,8 @@ const CALCULATION_TOKENS: usize = 24;
 /// The number of tokens that a completion may have beyond the longest reference answer. The margin
 /// is needed because an untrained model wraps its answer in a sentence.
 const SENTENCE_TOKENS: usize = 12;
+/// The default of `sampling.max_tokens` for a model that thinks.
+const THINKING_TOKENS: usize = 4096;
 /// The number of prompt tokens reserved for the instruction and the chat template.
 const TEMPLATE_TOKENS: usize = 128;
 /// The default of `data.max_prompt_tokens`.
@@ -151,6 +153,9 @@ impl Limits {
         let is_calculated = kind.is_number() || *kind == TargetKind::Formula;
         let max_tokens = match kind {
             _ if !with_reasoning.is_empty() => Some(for_longest()?),
+            _ if data.solutions.is_some() && approach.thinks_in_rl => {
+                Some(for_longest()?.max(THINKING_TOKENS.min(room)))
+            }
             _ if data.solutions.is_some() => Some(for_longest()?),
             _ if kind.is_for_checker() || approach.reasons => None,
             _ if is_calculated && !model.config.is_small() => None,
@@ -197,12 +202,7 @@ impl Draft {
         data.check_guesses(&found)?;
         data.settle(&mut found);
         data.settle_validation(&mut found);
-        let instruction = Instruction::new(&data.instruction(&found, model), &found);
-        let leaks = leaks::warnings(&found.table, &found.columns, &instruction.fields);
-        found
-            .columns
-            .notes
-            .extend(instruction.notes.iter().cloned().chain(leaks));
+        let instruction = choose_instruction(&data, &mut found, model);
 
         let (read, request) = (&data.survey.read, &found.request);
         let approach = Approach::choose(&data, &found, model)?;
@@ -211,12 +211,9 @@ impl Draft {
         let sft = method.has_sft().then(|| stats.schedule());
         let held_out = sft.as_ref().map(|schedule| schedule.held_out);
         let held_out = held_out.unwrap_or(HELD_OUT.min(stats.max_held_out()));
-        let place = if method.has_sft() && !stats.are_long() {
-            InstructionPlace::Start
-        } else {
-            InstructionPlace::End
-        };
+        let place = instruction_place(approach, &stats);
         let template = data.prompt_format.template(&instruction, place);
+        let limits = Limits::choose(&data, approach, &template, room, model)?;
         let is_json = [TaskName::Record, TaskName::Entities].contains(&data.task);
         let schema = is_json.then(|| json_schema(&data.targets())).flatten();
         let tools = request
@@ -235,13 +232,13 @@ impl Draft {
             held_out,
             held_out_by: request.held_out_by.clone(),
             sft,
-            sft_filter: data.sft_filter(&found),
+            sft_filter: data.sft_filter(&found, limits.max_target_tokens.is_some()),
             rl_steps: if method.has_rl() { RL_STEPS } else { 0 },
             bad_row: data.first_bad_row(&found, room)?,
             tools: tools.transpose()?,
             has_one_tool_list: has_one_tool_list(&read.examples),
             prompt_format: data.prompt_format,
-            limits: Limits::choose(&data, approach, &template, room, model)?,
+            limits,
             template,
             schema: schema.map(|schema| schema.to_string()),
             all_turns: data.has_earlier_replies,
@@ -291,6 +288,12 @@ impl Draft {
         }
         lines.push(method.to_owned());
         lines.extend(self.columns.notes.iter().cloned());
+        if let Some(split) = &self.validation {
+            lines.push(format!(
+                "the held-out examples are from the validation split ({})",
+                split.description
+            ));
+        }
         lines.extend(self.method_note().map(str::to_owned));
         lines.extend(self.rewards.notes.iter().cloned());
         lines.extend(self.distillation.iter().flat_map(|own| own.notes.clone()));
@@ -365,6 +368,23 @@ impl ValidationSplit {
             source: source.transpose()?,
             ..self
         })
+    }
+}
+
+/// Adds the notes on the instruction to `found`.
+fn choose_instruction(data: &Inspection, found: &mut Located, model: &TextModel) -> Instruction {
+    let instruction = Instruction::new(&data.instruction(found, model), found);
+    let leaks = leaks::warnings(&found.table, &found.columns, &instruction.fields);
+    let notes = instruction.notes.iter().cloned().chain(leaks);
+    found.columns.notes.extend(notes);
+    instruction
+}
+
+fn instruction_place(approach: Approach, stats: &DatasetStats<'_>) -> InstructionPlace {
+    if approach.method.has_sft() && !stats.are_long() {
+        InstructionPlace::Start
+    } else {
+        InstructionPlace::End
     }
 }
 

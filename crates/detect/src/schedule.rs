@@ -51,7 +51,9 @@ pub(crate) struct DatasetStats<'a> {
     pub(crate) kind: &'a TargetKind,
     /// The number of examples. The held-out ones are among them, unless there are `others`.
     pub(crate) count: usize,
-    /// The number of further examples that can be held out.
+    /// The number of further rows, which SFT can't train on. They are as likely to be held out.
+    pub(crate) without_solution: usize,
+    /// The number of examples in the dataset's own validation split.
     pub(crate) others: Option<usize>,
     pub(crate) different_answers: usize,
     /// The mean number of tokens per question.
@@ -132,13 +134,15 @@ impl DatasetStats<'_> {
     }
 
     pub(crate) fn max_held_out(&self) -> usize {
-        self.others.unwrap_or(self.count / 4)
+        self.others
+            .unwrap_or((self.count + self.without_solution) / 4)
     }
 
     pub(crate) fn trained_on(&self, held_out: usize) -> usize {
+        let rows = (self.count + self.without_solution).max(1);
         match self.others {
             Some(_) => self.count,
-            None => self.count - held_out,
+            None => self.count - self.count * held_out / rows,
         }
     }
 
@@ -219,6 +223,7 @@ mod tests {
         let stats = DatasetStats {
             kind: &answers,
             count,
+            without_solution: 0,
             others: None,
             different_answers,
             question_tokens,
@@ -274,6 +279,7 @@ mod tests {
     const TOOL_CALLS: DatasetStats<'static> = DatasetStats {
         kind: &TargetKind::Calls,
         count: 10_000,
+        without_solution: 0,
         others: None,
         different_answers: 10_000,
         question_tokens: 14,
@@ -307,6 +313,16 @@ mod tests {
     }
 
     #[test]
+    fn worked_answers_are_held_out_as_often_as_other_rows() {
+        let stats = DatasetStats {
+            count: 48,
+            without_solution: 352,
+            ..TOOL_CALLS
+        };
+        assert_eq!([stats.max_held_out(), stats.trained_on(100)], [100, 36]);
+    }
+
+    #[test]
     fn a_large_budget_buys_steps_and_at_most_nine_evaluations() {
         let mut schedule = TOOL_CALLS.schedule();
         schedule.fit_to(1_000.0);
@@ -331,6 +347,7 @@ mod tests {
             let stats = DatasetStats {
                 kind: &TargetKind::Text,
                 count,
+                without_solution: 0,
                 others: None,
                 different_answers: count,
                 question_tokens: 14,

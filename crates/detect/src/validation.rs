@@ -34,7 +34,7 @@ impl ValidationSplit {
             Some(column) => Self::from_column(found, column, format.clone())?,
             None => None,
         };
-        Ok(from_column.or_else(|| Self::from_files(found, &format)))
+        Ok(from_column.or_else(|| Self::from_files(found, format)))
     }
 
     /// The first rows may all be for training, so this looks at every row.
@@ -80,19 +80,25 @@ impl ValidationSplit {
     }
 
     /// Files that can't be read like the training data, such as those without answers, are passed over.
-    fn from_files(found: &Located, format: &RowFormat) -> Option<Self> {
+    fn from_files(found: &Located, mut format: RowFormat) -> Option<Self> {
         let folder = found.folder.as_deref()?;
+        // These files may have the column of split names too, and it won't say "train".
+        let mut filter = found.columns.filters.clone();
+        filter.retain(|one| Some(one) != found.columns.split_filter.as_ref());
+        let parsed = filter.iter().map(|text| Filter::parse(text).ok());
+        format.filter = parsed.collect::<Option<_>>()?;
+
         let read = |name: String| {
             let source: Source = name.parse().ok()?;
             let mut count = 0;
-            let read = stream_examples(&source, format, BadRows::Skip, &mut |examples, _| {
+            let read = stream_examples(&source, &format, BadRows::Skip, &mut |examples, _| {
                 count += examples.len();
                 Ok(())
             });
             let bad_row = read.ok()?.report.first_bad.first().map(ToString::to_string);
             (count > 0).then(|| Self {
                 source: Some(name.clone()),
-                filter: found.columns.filters.clone(),
+                filter: filter.clone(),
                 count,
                 description: name,
                 bad_row,

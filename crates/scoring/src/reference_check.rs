@@ -33,7 +33,7 @@ pub struct ReferenceScores {
     pub scored: usize,
     pub unscored: usize,
     pub mean: Option<f64>,
-    /// This is `None` if another reward says whether an answer is correct.
+    /// This is `None` unless it is this reward that says whether an answer is correct.
     pub correct: Option<usize>,
     /// The first answers that are unscored or incorrect.
     pub problems: Vec<ReferenceProblem>,
@@ -181,7 +181,7 @@ impl ReferenceScores {
     fn new(config: &RunConfig, reward: &Reward, at: usize, answers: &[ScoredAnswer]) -> Self {
         let decides = config
             .eval_reward()
-            .is_none_or(|chosen| chosen.name == reward.name);
+            .is_some_and(|chosen| chosen.name == reward.name);
         let mut scores = Vec::new();
         let mut unscored = 0;
         let mut correct = 0;

@@ -252,8 +252,12 @@ fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, SftTargetError> {
 
 /// Returns the worked solution in a field of the example's row.
 pub fn worked_solution(prompt: &Prompt, field: &str) -> Option<String> {
-    let row = prompt.row.as_deref().and_then(|row| object(row).ok());
-    let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
+    solution_in_row(prompt.row.as_deref()?, field)
+}
+
+pub(crate) fn solution_in_row(row: &str, field: &str) -> Option<String> {
+    let row = object(row).ok()?;
+    let solution = rows::text(&*rows::field(&row, field)?);
     solution.filter(|text| !text.trim().is_empty())
 }
 

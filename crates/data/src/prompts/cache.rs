@@ -79,7 +79,7 @@ impl CacheFile {
             data.task,
             data.bad_rows,
             [data.deduplicate, rewards_need_rows(config)],
-            config.sft.all_turns,
+            (config.sft.all_turns, &config.sft.solution_field),
             &data.chat_template_kwargs,
             &files,
         );

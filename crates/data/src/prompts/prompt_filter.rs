@@ -21,6 +21,7 @@ use super::{
 use crate::{
     DataError, Example, ProgressCallback, Prompt, PromptRenderer, ReadProgress, SourceReport,
     conversion::row_reward::rewards_need_rows,
+    dataset::sft::solution_in_row,
     sources::{
         spec::{SourceSpec, Sources},
         stream::stream_examples,
@@ -62,6 +63,11 @@ impl PreparedPrompts {
             prompt_filter.prompts.clear();
             prompt_filter.variants.clear();
             prompt_filter.questions.clear();
+            if config.sft.source.is_none() {
+                prompt_filter
+                    .solution_field
+                    .clone_from(&config.sft.solution_field);
+            }
             sft = Some(prompt_filter.read(spec, 0)?);
         }
         let prepared = Self {
@@ -115,6 +121,8 @@ struct PromptFilter<'a, 'm> {
     bounds: RangeInclusive<usize>,
     /// The allowed length of a reference answer in tokens, or 0 for any length.
     max_target_tokens: usize,
+    /// While the rows of `sft.filter` are read, the field whose text that limit applies to as well.
+    solution_field: Option<String>,
     /// Hashes of the prompts and questions in the held-out source.
     held_out: HashSet<TextHash>,
     prompts: HashMap<TextHash, FirstExample>,
@@ -151,6 +159,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             deduplicate: config.data.deduplicate,
             bounds: config.data.min_prompt_tokens as usize..=longest,
             max_target_tokens: config.data.max_target_tokens as usize,
+            solution_field: None,
             scores_rows: rewards_need_rows(config),
             held_out: HashSet::new(),
             prompts: HashMap::new(),
@@ -207,7 +216,12 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         let mut distinct = self.distinct(spec, number, examples, report);
         if self.max_target_tokens > 0 {
             let (renderer, limit) = (self.renderer, self.max_target_tokens);
-            let fits = |(example, _): &(&Example, u64)| renderer.target_fits(example, limit);
+            let field = self.solution_field.as_deref();
+            let solution = |example: &Example| solution_in_row(example.row.as_deref()?, field?);
+            let fits = |(example, _): &(&Example, u64)| {
+                renderer.target_fits(example, limit)
+                    && solution(example).is_none_or(|text| renderer.text_fits(&text, limit))
+            };
             let too_long: Vec<(&Example, u64)>;
             (distinct, too_long) = distinct.into_par_iter().partition(fits);
             for (example, _) in too_long {
@@ -218,7 +232,9 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
                          data.max_target_tokens",
                         example.id,
                         spec.source,
-                        example.whole_reply().len()
+                        solution(example)
+                            .map_or(0, |text| text.len())
+                            .max(example.whole_reply().len())
                     ));
                 }
             }

@@ -285,12 +285,14 @@ impl<'a> PromptRenderer<'a> {
         if self.all_turns {
             targets.extend(example.earlier_whole_replies());
         }
-        targets.iter().all(|text| {
-            // A token has at least one byte, so a short text needs no tokenizing.
-            text.len() <= tokens
-                || !self.exceeds_tokens(text, tokens)
-                    && self.words.encode(text).is_ok_and(|ids| ids.len() <= tokens)
-        })
+        targets.iter().all(|text| self.text_fits(text, tokens))
+    }
+
+    pub(crate) fn text_fits(&self, text: &str, tokens: usize) -> bool {
+        // A token has at least one byte, so a short text needs no tokenizing.
+        text.len() <= tokens
+            || !self.exceeds_tokens(text, tokens)
+                && self.words.encode(text).is_ok_and(|ids| ids.len() <= tokens)
     }
 
     pub(crate) fn has_think_tags(&self) -> bool {

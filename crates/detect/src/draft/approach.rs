@@ -14,6 +14,8 @@ pub(super) struct Approach {
     /// Distillation counts as GRPO.
     pub(super) method: TrainingMethod,
     pub(super) skips_thinking: bool,
+    /// Whether the model thinks in RL steps, for longer than any worked answer suggests.
+    pub(super) thinks_in_rl: bool,
     /// Whether completions are much longer than the reference answers.
     pub(super) reasons: bool,
 }
@@ -37,8 +39,11 @@ impl Approach {
                 && (kind.suits_sft() || data.has_earlier_replies || data.task == TaskName::Label);
 
         let template = model.chat.as_ref().map_or("", |chat| chat.text());
-        let skips_thinking =
-            has_targets && !has_thoughts(data) && template.contains("enable_thinking");
+        let may_train_on_targets = request.given_method().is_none_or(TrainingMethod::has_sft);
+        let skips_thinking = has_targets
+            && may_train_on_targets
+            && !has_thoughts(data)
+            && template.contains("enable_thinking");
         let has_think_tags = model.tokenizer.reply_format().think_tags().is_some();
         let thinks = has_think_tags && !skips_thinking && !kind.has_own_task();
 
@@ -48,9 +53,11 @@ impl Approach {
         } else {
             TrainingMethod::Grpo
         };
+        let method = request.given_method().unwrap_or(detected);
         Ok(Self {
-            method: request.given_method().unwrap_or(detected),
+            method,
             skips_thinking,
+            thinks_in_rl: thinks && method.has_rl(),
             reasons: thinks || is_prompted_to_reason,
         })
     }

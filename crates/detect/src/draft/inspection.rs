@@ -102,16 +102,16 @@ impl Inspection {
         self.solutions.as_ref().unwrap_or(&self.survey)
     }
 
-    /// Returns the value of `sft.filter`.
-    pub(super) fn sft_filter(&self, found: &Located) -> Vec<String> {
+    /// Returns the value of `sft.filter`. It is also what lets SFT alone leave out a worked answer that is too long.
+    pub(super) fn sft_filter(&self, found: &Located, limits_targets: bool) -> Vec<String> {
         let has_all = self.for_sft().read.report.filtered == self.survey.read.report.filtered;
         match &found.columns.solution {
-            Some(column) if !has_all => solutions::filter(column),
+            Some(column) if !has_all || limits_targets => solutions::filter(column),
             _ => Vec::new(),
         }
     }
 
-    /// Drops a validation split that is too small, and says where the held-out examples come from.
+    /// Drops a validation split that is too small, and says so.
     pub(super) fn settle_validation(&mut self, found: &mut Located) {
         let notes = &mut found.columns.notes;
         let needed = MIN_VALIDATION_EXAMPLES.min(self.survey.distinct / 4);
@@ -119,12 +119,6 @@ impl Inspection {
             notes.push(format!(
                 "the validation split ({}) has fewer than {needed} examples, so training rows are held out instead",
                 small.description
-            ));
-        }
-        if let Some(split) = &self.validation {
-            notes.push(format!(
-                "the held-out examples are from the validation split ({})",
-                split.description
             ));
         }
     }
@@ -303,20 +297,14 @@ impl Inspection {
         let survey = self.for_sft();
         let [question_tokens, answer_tokens] =
             examples::mean_lengths(&survey.read.examples, model)?;
-        // Rows without a worked answer can be held out too.
-        let is_partial = survey.distinct < self.survey.distinct;
-        let from_all_rows = is_partial.then_some(self.survey.distinct / 4);
         Ok(DatasetStats {
             kind: match self.solutions {
                 Some(_) => &TargetKind::Text,
                 None => &self.target.kind,
             },
             count: survey.distinct,
-            others: self
-                .validation
-                .as_ref()
-                .map(|split| split.count)
-                .or(from_all_rows),
+            without_solution: self.survey.distinct.saturating_sub(survey.distinct),
+            others: self.validation.as_ref().map(|split| split.count),
             different_answers: survey.different_answers,
             question_tokens,
             answer_tokens,

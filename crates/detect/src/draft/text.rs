@@ -284,6 +284,9 @@ impl Draft {
         }
         if let Some(max_tokens) = self.limits.max_tokens {
             sampling += match self.target.kind {
+                _ if self.columns.solution.is_some() && self.reasons && self.rl_steps > 0 => {
+                    "# Enough for the longest worked answer, and for the model's own reasoning.\n"
+                }
                 _ if self.columns.solution.is_some() => {
                     "# Enough for the longest worked answer, and a third more.\n"
                 }

@@ -88,9 +88,8 @@ pub async fn evaluate(
         LocalDevices::for_evaluation(&options.config).check()?;
     }
 
-    let _ = events.send(RunEvent::Note(format!(
-        "opening the model {} (downloaded first if necessary)",
-        options.config.model.source
+    let _ = events.send(RunEvent::Note(tina_prepare::opening_note(
+        &options.config.model.source,
     )));
     let is_scored = options.is_scored;
     let sender = events.clone();

@@ -377,7 +377,7 @@ class RewardFunction:
         failing_alone = self.find_failing(requests, [[at] for group in failing_groups for at in group])
 
         for failing in (failing_alone, failing_groups):
-            if responses := self.score_without(requests, failing):
+            if responses := self.score_without(requests, list(groups.values()), failing):
                 return responses
         raise first_error
 
@@ -391,14 +391,22 @@ class RewardFunction:
                 failing[tuple(batch)] = error
         return failing
 
-    def score_without(self, requests: list[Json], failing: FailingBatches) -> list[Json] | None:
+    def score_without(
+        self, requests: list[Json], groups: list[list[int]], failing: FailingBatches
+    ) -> list[Json] | None:
         """Returns None unless the failing batches, and nothing else, make the function raise."""
         left_out = {at for batch in failing for at in batch}
-        others = [request for at, request in enumerate(requests) if at not in left_out]
-        if not left_out or not others:
+        if len(left_out) in (0, len(requests)):
             return None
+
+        # A function may find its groups by position, so one that has lost a completion gets a call of its own.
+        intact = sorted(at for group in groups if left_out.isdisjoint(group) for at in group)
+        reduced = [[at for at in group if at not in left_out] for group in groups if not left_out.isdisjoint(group)]
+        responses: dict[int, Json] = {}
         try:
-            responses = iter(self.score_batch(others))
+            for call in filter(None, [intact, *reduced]):
+                scored = self.score_batch([requests[at] for at in call])
+                responses |= {at: scored[place] for place, at in enumerate(call)}
         except FAILURES:
             return None
         # If a batch works now, the cause was an outage, and the coordinator repeats the whole step.
@@ -408,7 +416,7 @@ class RewardFunction:
         reasons: dict[int, str] = {}
         for batch, error in failing.items():
             reasons |= dict.fromkeys(batch, self.explain(error))
-        return [{"error": reasons[at]} if at in reasons else next(responses) for at in range(len(requests))]
+        return [{"error": reasons[at]} if at in reasons else responses[at] for at in range(len(requests))]
 
     def explain(self, error: BaseException) -> str:
         return report(error, self.path) + self.hint(error)

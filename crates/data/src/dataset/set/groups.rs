@@ -24,6 +24,11 @@ impl<'a> Groups<'a> {
         prompts.into_iter().map(|prompt| self.key(prompt)).collect()
     }
 
+    /// Returns the groups that have a prompt, in any source, for which `holds` is true.
+    pub(super) fn with_any(self, holds: impl Fn(u32) -> bool) -> HashSet<u64> {
+        self.of_prompts((0..self.keys.len() as u32).filter(|prompt| holds(*prompt)))
+    }
+
     /// Keeps `count` of the `candidates`, in their order. Groups are taken whole and in a random order,
     /// so only the last one may be incomplete. That order depends on `all` prompts, and not on which of
     /// them are candidates.

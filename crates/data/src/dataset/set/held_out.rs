@@ -19,8 +19,21 @@ pub(super) struct Candidates<'a> {
 }
 
 impl Candidates<'_> {
+    /// Selects from the held-out `source` if there is one, and otherwise from the training prompts.
+    pub(super) fn take(
+        &self,
+        source: Option<SourcePrompts>,
+        pools: &mut [Vec<u32>],
+        report: &mut DataReport,
+    ) -> Result<Vec<u32>, DataError> {
+        match source {
+            Some(source) => self.take_from_source(source, report),
+            None => self.take_from_pools(pools, report),
+        }
+    }
+
     /// Selects up to `data.held_out` prompts of `data.held_out_source`.
-    pub(super) fn take_from_source(
+    fn take_from_source(
         &self,
         mut source: SourcePrompts,
         report: &mut DataReport,
@@ -46,7 +59,7 @@ impl Candidates<'_> {
     }
 
     /// Moves uniformly sampled prompts out of the lists of training prompts, of which each source has one.
-    pub(super) fn take_from_pools(
+    fn take_from_pools(
         &self,
         pools: &mut [Vec<u32>],
         report: &mut DataReport,
@@ -77,10 +90,10 @@ impl Candidates<'_> {
     fn in_random_order(&self, prompts: &[u32]) -> Vec<u32> {
         let order = order_by("held out", self.config.held_out_seed(), 0, prompts.len());
         let shuffled = order.into_iter().map(|at| prompts[at]);
-        let (trained, mut untrained): (Vec<u32>, Vec<u32>) =
-            shuffled.partition(|prompt| self.overlap.was_trained(*prompt));
+        let was_trained = |prompt: u32| self.overlap.was_trained(prompt);
+        let mut untrained: Vec<u32> = shuffled.filter(|prompt| !was_trained(*prompt)).collect();
         if let Some(groups) = self.groups {
-            groups.remove(&groups.of_prompts(trained), &mut untrained);
+            groups.remove(&groups.with_any(was_trained), &mut untrained);
         }
         untrained
     }

@@ -40,11 +40,7 @@ impl Dataset {
             ..DataReport::default()
         };
         report.prompt_tokens.sort_unstable();
-        let mut pools = Vec::new();
-        for source in index.sources {
-            pools.push(source.prompts);
-            report.sources.push(source.report);
-        }
+        let mut pools = into_pools(index.sources, &mut report.sources);
 
         let sources = name_sources(&pools, specs);
         check_usable(config, specs, &pools, &report)?;
@@ -57,19 +53,11 @@ impl Dataset {
             overlap: &overlap,
             groups,
         };
-        let held_out = match index.held_out {
-            Some(source) => candidates.take_from_source(source, &mut report)?,
-            None => candidates.take_from_pools(&mut pools, &mut report)?,
-        };
+        let held_out = candidates.take(index.held_out, &mut pools, &mut report)?;
 
         if let Some(groups) = groups {
-            remove_groups(
-                groups,
-                &held_out,
-                &mut pools,
-                &mut report.sources,
-                index.sft.as_mut(),
-            );
+            let sft = index.sft.as_mut();
+            remove_groups(groups, &held_out, &mut pools, &mut report.sources, sft);
         }
         if separation.drops_near_duplicates(config) {
             near_duplicates::remove(near_keys, &held_out, &mut pools, &mut report.sources);
@@ -107,6 +95,16 @@ impl Dataset {
             ..Self::default()
         })
     }
+}
+
+/// Returns the prompts of each source, and moves its report to `reports`.
+fn into_pools(sources: Vec<SourcePrompts>, reports: &mut Vec<SourceReport>) -> Vec<Vec<u32>> {
+    let mut pools = Vec::new();
+    for source in sources {
+        pools.push(source.prompts);
+        reports.push(source.report);
+    }
+    pools
 }
 
 /// Removes the groups of the held-out prompts from all that is trained on, and counts what that costs.
