@@ -399,6 +399,7 @@ fn a_card_has_only_the_settings_that_its_adapter_was_trained_with() {
         "--from=runs/first@2",
         "--set=run.steps=3",
         "--set=algorithm.completions_per_prompt=3",
+        "--set=run.seed=7",
     ];
     let fork = [&first[..], &changes].concat();
     bench.up("fork", &fork).finish().summary();
@@ -427,7 +428,11 @@ fn a_card_has_only_the_settings_that_its_adapter_was_trained_with() {
     for words in ["completions_per_prompt = 2", "| rewards | regex, length |"] {
         assert!(inherited.contains(words), "{words}: {inherited}");
     }
-    for words in ["completions_per_prompt = 3", "Earlier settings"] {
+    for words in [
+        "completions_per_prompt = 3",
+        "run.seed = 7",
+        "Earlier settings",
+    ] {
         assert!(!inherited.contains(words), "{words}: {inherited}");
     }
     assert!(card(3).contains("up to step 2: algorithm.completions_per_prompt = 2"));

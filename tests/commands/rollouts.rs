@@ -262,6 +262,48 @@ fn evaluations_with_different_rewards_are_printed_but_not_compared() {
 }
 
 #[test]
+fn a_superseded_evaluation_keeps_the_reward_of_the_fork_that_made_it() {
+    let bench = Bench::new();
+    bench.up("r", &["--set=run.steps=1"]).finish().summary();
+    let renamed = "--set=reward=[{kind='regex', name='second', pattern='.'}]";
+    let fork = ["--from=runs/r@1", "--set=run.steps=2", renamed];
+    bench.up("fork", &fork).finish().summary();
+    let renamed = "--set=reward=[{kind='regex', name='third', pattern='z'}]";
+    let again = ["--from=runs/fork@2", "--set=run.steps=3", renamed];
+    bench.up("again", &again).finish().summary();
+
+    let lines = |run: &str| rollouts(&bench, &[run, "--eval", "--last-step=1"]);
+    assert_eq!(lines("again"), lines("fork"));
+}
+
+#[test]
+fn a_users_completions_file_is_neither_replaced_nor_taken_for_an_evaluation() {
+    let bench = Bench::new();
+    bench.up("r", &["--set=run.steps=1"]).finish().summary();
+    let expected = rollouts(&bench, &["r"]);
+    fs::write(bench.path("runs/r/completions.jsonl"), "").unwrap();
+    assert_eq!(rollouts(&bench, &["r"]), expected);
+
+    let suite = "{\"question\": \"say 1\"}\n";
+    let file = bench.path("mine/completions.jsonl");
+    fs::create_dir(bench.path("mine")).unwrap();
+    fs::write(&file, suite).unwrap();
+    let refused = bench.run(&[
+        "eval",
+        "r",
+        "--suite=mine/completions.jsonl",
+        "--no-score",
+        "--out=mine",
+    ]);
+    assert!(
+        refused.stderr.contains("would replace"),
+        "{}",
+        refused.stderr
+    );
+    assert_eq!(fs::read_to_string(&file).unwrap(), suite);
+}
+
+#[test]
 fn batch_inference_needs_no_answers_and_claims_no_scores() {
     let bench = Bench::new();
     let settings = [
@@ -308,4 +350,20 @@ fn batch_inference_needs_no_answers_and_claims_no_scores() {
     fs::write(bench.path("choices.jsonl"), row.to_string()).unwrap();
     let refused = bench.run(&["eval", "r", "--suite=choices.jsonl", "--no-score"]);
     assert!(refused.stderr.contains("placeholder"), "{}", refused.stderr);
+
+    // One late answer must not let the other rows go without their choices.
+    let answered = json!({"question": "say 2", "choices": ["one", "two"], "answer": 1});
+    let rows = format!("{row}\n").repeat(120) + &answered.to_string();
+    fs::write(bench.path("choices.jsonl"), rows).unwrap();
+    let ended = bench.run(&[
+        "eval",
+        "r",
+        "--suite=choices.jsonl",
+        "--no-score",
+        "--out=mixed",
+    ]);
+    if ended.status == Some(0) {
+        let lines = read_lines(&bench, "mixed/completions.jsonl");
+        assert!(lines[0]["prompt"].as_str().unwrap().contains("two"));
+    }
 }

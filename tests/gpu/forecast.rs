@@ -299,3 +299,19 @@ fn sft_steps_sample_nothing_and_pass_rates_are_priced() {
     let ratio = sft_step / filtered["training_seconds"].as_f64().unwrap();
     assert!((0.1..0.2).contains(&ratio), "{ratio}");
 }
+
+#[test]
+fn the_assumptions_about_sft_layouts_and_long_evaluations_are_warned_about() {
+    let bench = bench_with_a_large_job();
+    let warnings = |sets: &str| {
+        estimate(&bench, &format!("--gpu H100 --set {sets}"), 0)["warnings"].to_string()
+    };
+    let usual = warnings("eval.every=100");
+    for (sets, words) in [
+        ("sft.steps=300", "GPU hours are too high"),
+        ("eval.max_tokens=32768", "may sample"),
+    ] {
+        assert!(warnings(sets).contains(words), "{sets}");
+        assert!(!usual.contains(words), "{usual}");
+    }
+}

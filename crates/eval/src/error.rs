@@ -30,6 +30,8 @@ pub enum EvalError {
         folder: PathBuf,
         differences: Vec<String>,
     },
+    #[error("the evaluation would replace {0}; move that file, or use another folder (--out)")]
+    FileExists(PathBuf),
     #[error(transparent)]
     Forecast(#[from] ForecastError),
     #[error(transparent)]

@@ -5,7 +5,9 @@ mod conditions;
 mod stage;
 mod usage;
 
-use tina_config::{OMITTED, RunConfig, is_public_value, public_command, public_location};
+use tina_config::{
+    OMITTED, RunConfig, TrainingStage, is_public_value, public_command, public_location,
+};
 use tina_metrics::Metric;
 use tina_model::{Dtype, ModelSource, SamplingDefaults};
 use tina_proto::v1::EvalRecord;
@@ -199,7 +201,7 @@ impl ModelCard<'_> {
 
     /// Returns the program of the training environment, or an empty string if there was none.
     fn environment(&self) -> String {
-        let command = self.config.environment.command.iter();
+        let command = self.trained.config.environment.command.iter();
         let mut words = public_command(&Vec::from_iter(command.map(String::as_str)));
         words.retain(|word| *word != OMITTED);
         words.join(" ")
@@ -268,7 +270,8 @@ impl ModelCard<'_> {
     /// Returns the rows of the model card's table. Rows with an empty value are not shown.
     fn rows(&self, caveats: &[String]) -> Result<Vec<Row>, ExportError> {
         let config = self.config;
-        let task = config.data.task.map_or("", TaskName::as_str);
+        let trained = &self.trained.config;
+        let task = trained.data.task.map_or("", TaskName::as_str);
         let mut rows = vec![
             ("base model", without_directory(&config.model.source)),
             ("dataset", self.datasets()),
@@ -278,6 +281,9 @@ impl ModelCard<'_> {
         if self.trained.stage.is_rl() {
             rows.extend(self.rl_rows());
         } else {
+            if self.trained.stage == TrainingStage::RejectionSampling {
+                rows.push(("rewards", describe_rewards(&trained.reward)));
+            }
             rows.push(("evaluated with", self.evaluation_reward()));
         }
         if let Some(journal) = self.journal {
@@ -490,5 +496,11 @@ mod tests {
             !text.contains("17 + 5") && !text.contains("/home/me"),
             "{text}"
         );
+
+        // In rejection sampling, the reward chooses every target.
+        let mut trained = AdapterStage::new(&config, None, Some(3)).unwrap();
+        trained.stage = TrainingStage::RejectionSampling;
+        let rows = ModelCard { trained, ..card }.rows(&[]).unwrap();
+        assert!(rows.iter().any(|(name, _)| *name == "rewards"));
     }
 }

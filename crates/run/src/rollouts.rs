@@ -148,21 +148,45 @@ impl RolloutReader {
 
     pub fn evaluation(&self, step: u64) -> Result<EvalRollouts, RunError> {
         let record = self.eval_record(step)?;
-        // A fork or a resume may have evaluated a step with newer settings than it was trained with.
-        let config = if record.superseded {
-            self.settings.config_of(step)
+        let journal = self.reopen(step)?;
+        let (config, measure) = if record.superseded {
+            // Superseded evaluations may each have had another reward, so they share no measure.
+            let config = self.superseded_config(&journal, step)?;
+            (config, Measure::from_evals([record]))
         } else {
-            self.settings.latest()
+            let current = self.evals.iter().filter(|eval| !eval.superseded);
+            (self.settings.latest(), Measure::from_evals(current))
         };
-        let evals = self.evals.iter();
         let round = EvalRound {
             adapter: step.to_string(),
             step,
             suites: &SuiteGroups::from_record(record),
             config: config.ok_or_else(|| self.no_config_error())?,
-            measure: Measure::from_evals(evals.filter(|eval| eval.superseded == record.superseded)),
+            measure,
         };
-        Ok(EvalRollouts::read(&self.reopen(step)?, round)?)
+        Ok(EvalRollouts::read(&journal, round)?)
+    }
+
+    /// A fork or a resume may have evaluated a step with newer settings than it was trained with, so this
+    /// returns the first config from that step on that has the stored rewards.
+    fn superseded_config(
+        &self,
+        journal: &JournalReader,
+        step: u64,
+    ) -> Result<Option<&RunConfig>, RunError> {
+        let first_group = journal.eval_completions_of(step, 0..1)?;
+        let stored = first_group.iter().flat_map(|one| &one.rewards);
+        let names: Vec<&str> = stored.map(|reward| &*reward.name).collect();
+        let has_all = |config: &&RunConfig| {
+            let mut wanted = names.iter();
+            wanted.all(|name| config.reward.iter().any(|reward| reward.name == *name))
+        };
+
+        let own = self.config_of(step);
+        let stages = self.settings.stages().iter();
+        let later = stages.filter(|stage| stage.after_step >= step);
+        let mut configs = own.into_iter().chain(later.map(|stage| &stage.config));
+        Ok(configs.find(has_all).or(own))
     }
 
     pub fn step(&self, step: u64) -> Result<StepRollouts, RunError> {

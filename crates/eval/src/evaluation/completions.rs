@@ -9,25 +9,29 @@ use serde::Serialize;
 use tina_base::atomic_file::{ReplaceOptions, replace_file_with};
 use tina_run::{
     eval_rollouts::{EvalRollouts, EvalRound, SuiteGroups},
-    folder::{EVALUATIONS, FolderError, JOURNAL_FILE},
+    folder::{FolderError, JOURNAL_FILE},
     journal::JournalReader,
 };
 
-use super::report::{EvaluationReport, EvaluationSpec, REPORT_JSON};
+use super::report::{EvaluationReport, EvaluationSpec};
+use crate::EvalError;
 
 pub const COMPLETIONS_FILE: &str = "completions.jsonl";
 /// Only an evaluation of several adapters has this file.
 pub const FLIPPED_FILE: &str = "flipped.jsonl";
 
-/// Whether `tina eval` has written the folder. It has a config and a journal, as a run does.
-pub fn is_evaluation_folder(folder: &Path) -> bool {
-    let is_in_a_run = folder
-        .parent()
-        .is_some_and(|parent| parent.ends_with(EVALUATIONS));
-    let has_results = [REPORT_JSON, COMPLETIONS_FILE]
-        .iter()
-        .any(|name| folder.join(name).is_file());
-    has_results || is_in_a_run && folder.join(JOURNAL_FILE).is_file()
+/// Fails if a new evaluation would replace a file in `folder`, which may even be one of its suites.
+pub(super) fn check_unused(folder: &Path) -> Result<(), EvalError> {
+    if folder.join(JOURNAL_FILE).exists() {
+        return Ok(());
+    }
+    for name in [COMPLETIONS_FILE, FLIPPED_FILE] {
+        let file = folder.join(name);
+        if file.exists() {
+            return Err(EvalError::FileExists(file));
+        }
+    }
+    Ok(())
 }
 
 /// Writes the completions of the adapters in `report`, with one adapter's in memory at a time.

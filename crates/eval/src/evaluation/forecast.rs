@@ -11,7 +11,7 @@ use crate::{
     EvalError,
     resources::{
         AssumedLengths, EvaluationCost, GpuKind, GpuRun, assumed_distribution, evaluation_job,
-        gpus, usd_per_hour,
+        evaluation_length_warning, gpus, usd_per_hour,
     },
 };
 
@@ -74,6 +74,12 @@ pub fn forecast(
     check_own_kernels(&run)?;
     let bytes = gpu.memory as usize;
     let run = only_workers(run.on_gpus());
+
+    if median_tokens.is_none()
+        && let Some(warning) = evaluation_length_warning(&run)
+    {
+        note(format!("warning: {warning}"));
+    }
 
     let job = evaluation_job(&run, Some(&loaded.data));
     let evaluations = EvaluationCost::new(&run, &job, adapters.len() as u64, bytes, speed)?;

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use tina_config::{Answers, RunConfig};
+use tina_config::RunConfig;
 use tina_coordinator::evaluation::{EvaluationRun, FixedPolicies, FixedPolicy, WorkerSettings};
 use tina_data::{
     Dataset, ProgressCallback,
@@ -14,8 +14,12 @@ use tina_reward::{Accuracy, Reward, RewardKind};
 use tina_run::{ProgramIdentity, journal::cache_key, open::Run};
 
 use super::{
-    EvaluationOptions, SuiteExamples, adapters, caveats, options::OptionError,
-    prompts::SuitePrompts, report::EvaluationSpec, stored, subject::Subject,
+    EvaluationOptions, SuiteExamples, adapters, caveats,
+    options::OptionError,
+    prompts::{SuitePrompts, make_answers_optional},
+    report::EvaluationSpec,
+    stored,
+    subject::Subject,
 };
 use crate::EvalError;
 
@@ -34,9 +38,6 @@ pub(super) fn load(
     let suites = find_suites(&options)?;
     let subject = Subject::open(&options, note)?;
     options.config = subject.config.clone();
-    if !options.is_scored {
-        make_answers_optional(&mut options.config);
-    }
     let stored_run = subject.run.as_ref();
     let mut text = subject.text.clone();
     let (names, policies) = load_adapters(&subject)?;
@@ -44,6 +45,7 @@ pub(super) fn load(
     let mut rendered = SuitePrompts::render(&options, stored_run, &suites, &mut text, note)?;
     options.own_rewards = rendered.choose_scorers(&options)?;
     if !options.is_scored {
+        make_answers_optional(&mut options.config);
         options.config.reward.clear();
     }
     let options = &options;
@@ -103,18 +105,6 @@ pub(super) fn load(
         examples: rendered.examples,
         model_digest: subject.model_digest,
     })
-}
-
-/// Removes whatever would require a row to have a reference answer. A reward for tool calls stays, because
-/// it puts a row's tools into its prompt.
-fn make_answers_optional(config: &mut RunConfig) {
-    config
-        .reward
-        .retain(|reward| matches!(reward.kind, RewardKind::ToolCall(_)));
-    config.eval.reward = None;
-    config.sft.steps = 0;
-    config.data.answer = Answers::Any;
-    config.data.balance_labels = false;
 }
 
 /// Returns the names of the adapters, and the adapters in the same order.

@@ -36,11 +36,12 @@ use tokio::{
 
 use self::load::{LoadedEvaluation, load};
 pub use self::{
-    completions::{COMPLETIONS_FILE, FLIPPED_FILE, is_evaluation_folder},
+    completions::{COMPLETIONS_FILE, FLIPPED_FILE},
     forecast::{EvaluationForecast, forecast},
     options::{EvaluationOptions, RunArgument},
     prompts::SuiteExamples,
     report::{AccuracyChange, AdapterReport, EvaluationReport, SuiteReport},
+    stored::is_evaluation_folder,
 };
 use crate::EvalError;
 
@@ -108,6 +109,7 @@ pub async fn evaluate(
         is_scored,
     });
 
+    completions::check_unused(&run.config.run_dir())?;
     let claimed = EvaluationFolder::claim(&run.config)?;
     let folder = claimed.path().to_owned();
     let mut stopped_early = false;

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use tina_config::RunConfig;
+use tina_config::{Answers, ExampleSource, RunConfig};
 use tina_data::{
-    Choices, DataError, Example, ProgressCallback, Prompt, PromptRenderer, Source, first_rows,
-    shows_choices,
+    Choices, DataError, Example, ProgressCallback, Prompt, PromptRenderer, Repairs, Source,
+    first_rows_up_to, shows_choices,
     suites::{Suite, SuiteError},
 };
 use tina_model::TextModel;
-use tina_reward::ReferenceAnswer;
+use tina_reward::{ReferenceAnswer, RewardKind};
 use tina_run::{examples, open::Run};
 
 use super::{EvaluationOptions, options::OptionError};
@@ -103,8 +103,17 @@ impl SuitePrompts {
         note: &ProgressCallback<'_>,
     ) -> Result<Vec<Prompt>, EvalError> {
         let limit = options.limit.unwrap_or(usize::MAX);
-        let rendered = suite.render(&options.config, base_model, limit)?;
-        if !options.is_scored && lacks_choices(suite, &rendered.prompts)? {
+        let mut config = options.config.clone();
+        if !options.is_scored {
+            make_answers_optional(&mut config);
+            // With SFT, a conversation ends at its last trained reply. Rejection sampling keeps that,
+            // and needs no answers.
+            config.sft.steps = options.config.sft.steps;
+            config.sft.from = ExampleSource::Own;
+            config.data.pass_rate = None;
+        }
+        let rendered = suite.render(&config, base_model, limit)?;
+        if !options.is_scored && lacks_choices(suite, &config, &rendered.prompts)? {
             return Err(OptionError::ChoicesWithoutAnswers(suite.name.clone()).into());
         }
         let is_benchmark = rendered.prompts.iter().all(|prompt| prompt.is_benchmark);
@@ -171,21 +180,40 @@ impl SuitePrompts {
     }
 }
 
-/// Whether these are multiple-choice rows whose prompts don't list the choices. The reader recognizes such
+/// Removes whatever would require a row to have a reference answer. A reward for tool calls stays, because
+/// it puts a row's tools into its prompt.
+pub(super) fn make_answers_optional(config: &mut RunConfig) {
+    config
+        .reward
+        .retain(|reward| matches!(reward.kind, RewardKind::ToolCall(_)));
+    config.eval.reward = None;
+    config.sft.steps = 0;
+    config.data.answer = Answers::Any;
+    config.data.balance_labels = false;
+}
+
+/// Whether some are multiple-choice rows whose prompts don't list the choices. The reader recognizes such
 /// rows by their answers, so this asks it about rows that all have the same one.
-fn lacks_choices(suite: &Suite, prompts: &[Prompt]) -> Result<bool, DataError> {
+fn lacks_choices(suite: &Suite, config: &RunConfig, prompts: &[Prompt]) -> Result<bool, DataError> {
     const FIELD: &str = "placeholder";
     let is_bare = |one: &Prompt| one.reference.text().is_empty() && !shows_choices(&one.text);
     let Some(source) = &suite.source else {
         return Ok(false);
     };
-    if !prompts.iter().all(is_bare) {
+    if !prompts.iter().any(is_bare) {
         return Ok(false);
     }
 
-    let mut rows = first_rows(&source.parse::<Source>()?.files()?)?;
-    for row in &mut rows {
-        row.insert(FIELD.to_owned(), 1.into());
+    let data = &config.data;
+    let repairs = Repairs::from_list(&data.repairs).with_encoding(data.encoding.as_deref())?;
+    let files = source.parse::<Source>()?.files()?;
+    let read = first_rows_up_to(&files, repairs, prompts.len())?;
+    let mut rows = Vec::new();
+    for (mut row, prompt) in read.rows.into_iter().zip(prompts) {
+        if is_bare(prompt) {
+            row.insert(FIELD.to_owned(), 1.into());
+            rows.push(row);
+        }
     }
     Ok(Choices::named_by(&rows, FIELD).is_some())
 }

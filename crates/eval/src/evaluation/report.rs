@@ -31,7 +31,7 @@ use tina_run::{
 use super::majority::{self, Ballot, MajorityAtK, Vote};
 
 /// The file names of the report in the evaluation directory.
-pub(super) const REPORT_JSON: &str = "report.json";
+const REPORT_JSON: &str = "report.json";
 const REPORT_MARKDOWN: &str = "report.md";
 
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -19,6 +19,18 @@ use crate::EvalError;
 
 /// The maximum number of characters that suite names contribute to an evaluation's directory name.
 const NAME_LENGTH: usize = 48;
+/// Every evaluation's fingerprint has this key, and no run's does.
+const ADAPTERS_KEY: &str = "adapters";
+
+/// Whether `tina eval` has written the folder's journal. Whoever opens the folder as a run reports a
+/// damaged one.
+pub fn is_evaluation_folder(folder: &Path) -> bool {
+    let Ok(Some(journal)) = JournalReader::open(&folder.join(JOURNAL_FILE)) else {
+        return false;
+    };
+    let stored = journal.config().unwrap_or_default().parse::<Table>();
+    stored.is_ok_and(|table| table.contains_key(ADAPTERS_KEY))
+}
 
 /// Serializes everything that affects the results, except the text of the examples. A different
 /// fingerprint means a different evaluation.
@@ -39,7 +51,7 @@ pub(super) fn fingerprint<'a>(
         ("model", Value::from(&*run.model.source)),
         ("dtype", run.model.dtype.as_str().into()),
         ("seed", (run.run.seed as i64).into()),
-        ("adapters", adapters.collect::<Vec<_>>().into()),
+        (ADAPTERS_KEY, adapters.collect::<Vec<_>>().into()),
         ("suites", suites.collect::<Vec<_>>().into()),
         ("prompt", options.prompt.as_str().into()),
         ("samples", options.samples.into()),

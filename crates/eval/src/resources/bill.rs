@@ -208,6 +208,21 @@ pub(crate) fn evaluation_job(run: &GpuRun, data: Option<&Dataset>) -> SamplingJo
     job
 }
 
+/// Warns if evaluations may write far more than training, because their price assumes that they don't.
+pub(crate) fn evaluation_length_warning(run: &GpuRun) -> Option<String> {
+    const FAR_ABOVE: f64 = 4.0;
+    let median = run.distribution.median;
+    let limit = f64::from(run.config.eval_max_tokens());
+    if limit <= run.distribution.limit || limit <= FAR_ABOVE * median {
+        return None;
+    }
+    Some(format!(
+        "evaluations are priced for a median of {median:.0} tokens, but may sample {limit:.0}. Hard \
+         benchmarks can cost several times as much; price them with `tina eval --gpu KIND \
+         --completion-tokens TOKENS`"
+    ))
+}
+
 /// Describes the measurement of `data.pass_rate`, if the run has one and the dataset is known.
 pub(super) fn pass_rate_job(run: &GpuRun, data: Option<&Dataset>) -> Option<SamplingJob> {
     run.config.data.pass_rate?;

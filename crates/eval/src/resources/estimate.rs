@@ -97,6 +97,7 @@ impl GpuEstimate {
             .into_iter()
             .chain(unmodelled_work(&run))
             .chain(unpriced_work(&run, data))
+            .chain(bill::evaluation_length_warning(&run))
             .collect();
         Ok(estimate)
     }
@@ -224,6 +225,13 @@ fn unmodelled_work(run: &GpuRun) -> Vec<String> {
     if run.config.has_environment() {
         warnings.push(
             "the times are for one model call in each episode, and exclude the environment's own"
+                .to_owned(),
+        );
+    }
+    if run.config.stage_schedule().offline_steps() > 0 {
+        warnings.push(
+            "the layouts are compared as if SFT steps sampled like RL steps, so their GPU hours are too \
+             high; the total prices SFT steps without sampling"
                 .to_owned(),
         );
     }

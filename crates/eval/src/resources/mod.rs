@@ -21,7 +21,7 @@ mod roofline;
 
 pub use tina_model::GpuKind;
 
-pub(crate) use self::bill::{evaluation_job, usd_per_hour};
+pub(crate) use self::bill::{evaluation_job, evaluation_length_warning, usd_per_hour};
 pub use self::{
     bill::{Cost, EvaluationCost, LimitReached},
     disk::DiskUse,

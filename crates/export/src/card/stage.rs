@@ -40,13 +40,12 @@ impl AdapterStage {
             if let Some(own) = history.config_of(step)
                 && Some(own) != history.latest()
             {
-                // The export has the latest model, and the card's figures are of the latest evaluations.
-                config = RunConfig {
-                    run: config.run,
-                    model: config.model,
-                    eval: config.eval,
-                    ..own.clone()
-                };
+                // The export has the latest files, and the card's figures are of the latest evaluations.
+                config.clone_from(own);
+                config.run.dir.clone_from(&latest.run.dir);
+                config.run.name.clone_from(&latest.run.name);
+                config.model.source.clone_from(&latest.model.source);
+                config.eval.clone_from(&latest.eval);
             }
         }
 

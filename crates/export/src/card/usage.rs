@@ -24,7 +24,7 @@ impl ModelCard<'_> {
     /// Says what the chat template adds to a request, and what a client has to send itself.
     fn prompt_remarks(&self) -> Vec<String> {
         let mut remarks = Vec::new();
-        if self.config.has_environment() {
+        if self.trained.config.has_environment() {
             let program = self.environment();
             remarks.push(format!(
                 "The model was trained in the environment `{program}`. Prompt it in the same way."
