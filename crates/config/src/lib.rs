@@ -71,7 +71,7 @@ pub use files::{ConfigPath, Rewrite};
 pub use limit::RunLimit;
 pub use live::{UpdateError, live_keys};
 pub use programs::{MissingProgramOrKey, is_script};
-pub use public::{OMITTED, is_public_value, public_command, public_location};
+pub use public::{OMITTED, is_public_value, public_command, public_location, public_override};
 pub use reference::{SetKey, without_paths};
 pub use resolve::{Settings, Start};
 pub use rewards::ENVIRONMENT_REWARD;

@@ -56,6 +56,16 @@ pub fn is_public_value(key: &str, value: &str) -> bool {
     public_at(key, &value) == value
 }
 
+/// Returns what may be shown of a value that is written as `--set` takes it.
+pub fn public_override(key: &str, text: &str) -> String {
+    let value = text.parse().unwrap_or_else(|_| Value::from(text));
+    match public_at(key, &value) {
+        shown if shown == value => text.to_owned(),
+        Value::String(shown) => shown,
+        shown => shown.to_string(),
+    }
+}
+
 pub(crate) fn public_toml(key: &str, value: &str) -> String {
     if value == "unset" {
         return value.to_owned();

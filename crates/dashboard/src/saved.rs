@@ -12,6 +12,9 @@ use crate::{
 /// The size in bytes of the embedded API responses at which no more completions are added to the
 /// HTML file.
 const MAX_EMBEDDED_BYTES: usize = 8_000_000;
+/// The part of that size which is reserved for the rows of the view Training prompts. They get no more,
+/// because each of their groups needs its whole step to be read.
+const PROMPT_GROUPS_BYTES: usize = 2_000_000;
 
 /// Returns the standalone dashboard of the run in `folder`, with its metrics, config and examples.
 /// Completions are included for the evaluations that the view Examples compares, for evenly spaced steps
@@ -32,6 +35,7 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
         runs: &runs,
         json: String::new(),
         paths: HashSet::new(),
+        limit: MAX_EMBEDDED_BYTES - PROMPT_GROUPS_BYTES,
     };
     saved.add(&["runs"], &runs.respond(&["runs"])?)?;
     saved.add(&["run", name, "0"], &runs.only()?)?;
@@ -66,12 +70,14 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
             saved.embed_for_run("batch", &[&purpose, &last.step.to_string()])?;
         }
     }
+    saved.limit = MAX_EMBEDDED_BYTES.min(saved.json.len() + PROMPT_GROUPS_BYTES);
     for (step, group) in prompts.opened_groups().into_iter().unique() {
         let has_step = saved.paths.contains(&format!("batch/{name}/train/{step}"));
         if !has_step && !saved.embed_for_run("group", &[&step.to_string(), &group.to_string()])? {
             break;
         }
     }
+    saved.limit = MAX_EMBEDDED_BYTES;
     // Per-token data takes the most space, so it is embedded only for the last and the first step.
     let steps = rounds.iter().filter(|(purpose, _)| *purpose == "train");
     for (purpose, step) in steps.take(2) {
@@ -91,6 +97,8 @@ struct EmbeddedResponses<'a> {
     /// its response.
     json: String,
     paths: HashSet<String>,
+    /// The size in bytes that `embed` may let `json` grow to.
+    limit: usize,
 }
 
 impl EmbeddedResponses<'_> {
@@ -107,7 +115,7 @@ impl EmbeddedResponses<'_> {
             Err(DashboardError::File { .. }) => return Ok(false),
             answer => answer?,
         };
-        if answer == "[]" || self.json.len() + answer.len() > MAX_EMBEDDED_BYTES {
+        if answer == "[]" || self.json.len() + answer.len() > self.limit {
             return Ok(false);
         }
         self.add(path, &answer)?;

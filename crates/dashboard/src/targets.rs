@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use serde::Serialize;
 use tina_base::{GroupId, Purpose, RoundId};
 use tina_model_files::Tokenizer;
+use tina_results::advice::notes::Audience;
 
 use crate::{
     DashboardError,
@@ -24,12 +25,17 @@ pub(crate) struct ShownTarget {
 }
 
 /// Returns the target of each group, from the batch as the learner received it. Other rounds have none.
+/// A report has none either, because the targets may be private conversations.
 pub(crate) fn targets(
     run: &OpenRun,
     round: RoundId,
     tokenizer: impl FnOnce() -> Result<Tokenizer, DashboardError>,
 ) -> Result<HashMap<GroupId, ShownTarget>, DashboardError> {
     let mut targets = HashMap::new();
+    if run.audience == Audience::Public {
+        return Ok(targets);
+    }
+
     let update = match round.purpose() {
         Purpose::Train => run.reader.update(round.step())?,
         Purpose::Eval => None,

@@ -28,6 +28,7 @@ class ImprovePanel {
   constructor(run) {
     this.run = run;
     this.isWaiting = false;
+    this.showsFailure = false;
     /** These say which state of the server's files is on the screen. */
     this.listedVersion = null;
     this.reportedVersion = null;
@@ -59,6 +60,7 @@ class ImprovePanel {
   /** @param {{ undo: boolean }} request */
   async start(request) {
     this.isWaiting = true;
+    this.showsFailure = false;
     this.update(this.run);
     this.outcome.replaceChildren(request.undo ? '' : 'Fine-tuning on the corrections takes a few minutes. The current adapter is served meanwhile.');
     try {
@@ -68,6 +70,7 @@ class ImprovePanel {
       this.run = known.get(this.run.name) ?? this.run;
       this.reportedVersion = reportVersion(this.run);
     } catch (error) {
+      this.showsFailure = true;
       this.outcome.replaceChildren(el('p', { class: 'wrong' }, /** @type {Error} */ (error).message));
     }
     this.isWaiting = false;
@@ -79,7 +82,7 @@ class ImprovePanel {
     this.reportedVersion = reportVersion(this.run);
     try {
       const report = this.run.improvement_version && (await ask('improvement', this.run.name));
-      if (!this.isWaiting) this.showReport(report, { open: false });
+      if (!this.isWaiting && (report || !this.showsFailure)) this.showReport(report, { open: false });
     } catch (error) {
       if (!(error instanceof RequestError)) throw error;
       const reason = isRefusal(error) ? "it needs an operator's token" : error.message;
@@ -94,6 +97,7 @@ class ImprovePanel {
    */
   showReport(report, folding) {
     if (!report) return this.outcome.replaceChildren();
+    this.showsFailure = false;
     const answers = el('details', folding, el('summary', {}, 'Answers before and after'), beforeAndAfterTable(report.corrections));
     this.outcome.replaceChildren(el('p', {}, report.message), report.corrections.length ? answers : '');
   }
@@ -119,11 +123,11 @@ class ImprovePanel {
 }
 
 /**
- * The stored report is outdated once `best` has moved, and another token may be allowed to read it.
+ * The stored report is outdated once `best` has moved or the corrections have changed, and another token may be allowed to read it.
  * @param {Run} run
  * @returns {any}
  */
-const reportVersion = (run) => JSON.stringify([run.improvement_version, run.improvement, signIn.token]);
+const reportVersion = (run) => JSON.stringify([run.improvement_version, run.improvement, run.links?.best, run.corrections_version, signIn.token]);
 
 /**
  * A run keeps its panel while another is shown, because an improvement takes minutes.

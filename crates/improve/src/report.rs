@@ -6,7 +6,7 @@ use tina_reward::calls::display_reference;
 use crate::{
     held_out::HeldOut,
     improver::TokenizedCorrection,
-    satisfaction::{CheckedResponse, count_satisfied},
+    satisfaction::{CheckedResponse, count_forgotten, count_satisfied},
 };
 
 #[derive(Debug, Serialize)]
@@ -43,6 +43,7 @@ impl ImprovementReport {
             count_satisfied(&last),
             corrections.len(),
         );
+        let forgotten = count_forgotten(&first, &last);
         let figures = format!(
             "{satisfied_after} of {all} corrections are satisfied ({satisfied_before} before), and {}",
             held_out.comparison()
@@ -56,6 +57,10 @@ impl ImprovementReport {
             }
             None if satisfied_after <= satisfied_before => format!(
                 "The model is unchanged: after training, {figures}. Try more --rounds, or add similar corrections."
+            ),
+            None if forgotten > 0 => format!(
+                "The model is unchanged: after training, {figures}, but the answer to {forgotten} of the \
+                 corrections has turned wrong. Try more --rounds, or look for corrections that contradict each other."
             ),
             None => format!(
                 "The model is unchanged: after training, {figures}. Look for corrections that contradict the run's \

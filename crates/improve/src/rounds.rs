@@ -8,7 +8,7 @@ use crate::{
     ImproveError,
     held_out::HeldOut,
     improver::Improver,
-    satisfaction::{CheckedResponse, count_satisfied},
+    satisfaction::{CheckedResponse, count_forgotten, count_satisfied},
 };
 
 #[derive(Clone, Copy)]
@@ -25,7 +25,8 @@ pub struct ImproveOptions<'a> {
 pub(crate) struct RoundResult {
     pub(crate) answers: Vec<CheckedResponse>,
     pub(crate) held_out: HeldOut,
-    /// The serialized adapter, or `None` if its held-out accuracy dropped too much.
+    /// The serialized adapter, or `None` if its held-out accuracy dropped too much, or it has
+    /// forgotten a correct answer.
     pub(crate) weights: Option<Arc<Vec<u8>>>,
 }
 
@@ -90,8 +91,9 @@ pub(crate) async fn train(
             held_out.result()
         ));
 
-        let has_passed =
-            count_satisfied(&answers) > best_satisfied && held_out.lost <= options.tolerance;
+        let has_passed = count_satisfied(&answers) > best_satisfied
+            && count_forgotten(first, &answers) == 0
+            && held_out.lost <= options.tolerance;
         if has_passed {
             best_satisfied = count_satisfied(&answers);
         }

@@ -16,17 +16,29 @@ pub struct CheckedResponse {
     /// Whether the response satisfies the user's correction: the response matches the answer that
     /// the user gave as correct, or differs from the answer that the user rated as bad.
     pub meets: bool,
+    /// Whether the response has the correct answer that the user gave, in any words.
+    #[serde(skip)]
+    is_right: bool,
 }
 
 pub(crate) fn count_satisfied(answers: &[CheckedResponse]) -> usize {
     answers.iter().filter(|answer| answer.meets).count()
 }
 
+/// Counts the responses that were right, if only in other words, and no longer are.
+pub(crate) fn count_forgotten(before: &[CheckedResponse], after: &[CheckedResponse]) -> usize {
+    let pairs = before.iter().zip(after);
+    pairs
+        .filter(|(was, is)| was.is_right && !is.is_right)
+        .count()
+}
+
 /// Checks the responses to one correction's prompt. The first must be the one from before training.
 pub(crate) struct CorrectionCheck<'a> {
     pub(crate) correction: &'a Correction,
-    /// The run's verifier, as long as it can tell whether the correction has been learned.
     verifier: Option<Verifier>,
+    /// The verifier can't tell whether a correction of the wording has been learned.
+    is_about_wording: bool,
     is_first: bool,
 }
 
@@ -35,6 +47,7 @@ impl<'a> CorrectionCheck<'a> {
         Self {
             correction,
             verifier,
+            is_about_wording: false,
             is_first: true,
         }
     }
@@ -42,7 +55,7 @@ impl<'a> CorrectionCheck<'a> {
     pub(crate) fn check(&mut self, reply: &ParsedReply<'_>, end: FinishReason) -> CheckedResponse {
         // If the verifier accepts the response that was corrected, the correction is about its wording.
         if std::mem::take(&mut self.is_first) && self.is_verified(reply) {
-            self.verifier = None;
+            self.is_about_wording = true;
         }
 
         let wanted = ExpectedCall::from_reference(&self.correction.answer);
@@ -53,6 +66,8 @@ impl<'a> CorrectionCheck<'a> {
             score_tool_calls(&wanted, &calls) >= 1.0
         };
 
+        let is_verified =
+            wanted.is_empty() && end != FinishReason::Length && self.is_verified(reply);
         let shown: Vec<String> = calls.iter().map(ToString::to_string).collect();
         CheckedResponse {
             text: if calls.is_empty() {
@@ -61,6 +76,7 @@ impl<'a> CorrectionCheck<'a> {
                 shown.join("\n")
             },
             meets: is_same == (self.correction.reward >= 0.5),
+            is_right: self.correction.is_correct() && (is_same || is_verified),
         }
     }
 
@@ -72,7 +88,7 @@ impl<'a> CorrectionCheck<'a> {
 
         let is_truncated = end == FinishReason::Length;
         if self.correction.is_correct() {
-            return !is_truncated && self.is_verified(reply);
+            return !is_truncated && !self.is_about_wording && self.is_verified(reply);
         }
         // The user may have rated a response that was truncated at a lower token limit.
         is_truncated && reply.text().starts_with(answer)
@@ -131,5 +147,27 @@ mod tests {
     fn a_rating_is_about_the_answer_after_the_reasoning() {
         let responses = ["<think>Hm.</think>Sales", "Sales and…", "Billing"];
         assert_eq!(satisfied("Sales", 0.0, responses), [false, false, true]);
+    }
+
+    #[test]
+    fn an_answer_that_was_learned_in_other_words_can_be_forgotten() {
+        let correction = Correction {
+            question: String::new(),
+            prompt: String::new(),
+            answer: "15".to_owned(),
+            reward: 1.0,
+        };
+        for (was, is, expected) in [
+            ("The answer is 15.", "The answer is 14.", 1),
+            ("The answer is 15.", "So 15.", 0),
+            ("The answer is 15.", "15", 0),
+            ("15", "14", 1),
+            ("The answer is 13.", "The answer is 14.", 0),
+        ] {
+            let mut check = CorrectionCheck::new(&correction, Some(Verifier::General));
+            let before = check.check(&ParsedReply::without_prompt(was), FinishReason::Stop);
+            let after = check.check(&ParsedReply::without_prompt(is), FinishReason::Stop);
+            assert_eq!(count_forgotten(&[before], &[after]), expected, "{was} {is}");
+        }
     }
 }

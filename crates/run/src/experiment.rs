@@ -16,6 +16,15 @@ use crate::{
 };
 
 pub const SEED_KEY: &str = "run.seed";
+/// The resumable keys that begin like this don't change what a step learns.
+const NOT_TRAINING: [&str; 6] = [
+    "run.",
+    "eval.",
+    "cost.",
+    "data.epochs",
+    "sft.evaluate",
+    "learner.max_logprob_mismatch",
+];
 
 /// What has gone into a run's steps, apart from its present config.
 #[derive(Debug)]
@@ -108,12 +117,16 @@ impl Experiment {
     }
 }
 
-/// A run that was stopped and extended is still the same experiment, so most resumable keys don't count.
+/// A run that was stopped and extended is still the same experiment, so the keys for its length, its end and
+/// its evaluations don't count.
 fn training_changes(was: &Stage, is: &Stage) -> Vec<Change> {
     let mut settings = SettingChange::between(&was.config, &is.config);
     settings.retain(|change| {
-        let is_learning_rate = change.key.ends_with(".lr");
-        change.key != SEED_KEY && (is_learning_rate || !change.rule().is_resumable())
+        let key = change.key.as_str();
+        let is_listed = NOT_TRAINING.iter().any(|start| key.starts_with(*start));
+        let is_harmless = is_listed && change.rule().is_resumable();
+        let follows_length = was.config.follows_length(key) && is.config.follows_length(key);
+        !(key == SEED_KEY || is_harmless || follows_length)
     });
 
     let mut changes = Vec::from_iter(settings.into_iter().map(Change::Setting));
@@ -123,4 +136,34 @@ fn training_changes(was: &Stage, is: &Stage) -> Vec<Change> {
 
 fn are_known_and_unequal<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     one.is_some() && other.is_some() && one != other
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings_history::StageDigests;
+
+    fn stage(line: &str) -> Stage {
+        let text = format!("run.name = 't'\nmodel.source = 'hf:a/b'\n{line}");
+        Stage {
+            after_step: 0,
+            config: RunConfig::from_toml(&text).unwrap(),
+            digests: StageDigests::default(),
+            is_reloaded: false,
+        }
+    }
+
+    #[test]
+    fn a_resumed_run_is_another_experiment_only_if_it_trains_differently() {
+        for (line, is_other) in [
+            ("run.steps = 200", false),
+            ("eval.every = 7", false),
+            ("algorithm.importance = 'token'", true),
+            ("learner.warmup_steps = 3", true),
+            ("learner.schedule_steps = 500", true),
+        ] {
+            let changes = training_changes(&stage(""), &stage(line));
+            assert_eq!(!changes.is_empty(), is_other, "{line}");
+        }
+    }
 }

@@ -8,17 +8,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde_json::Value;
-use tina_base::atomic_file::replace_file;
+use serde_json::{Map, Value, json};
+use tina_base::{
+    atomic_file::replace_file,
+    digest::{hex, sha256},
+};
 
 use crate::{
     atomic::replace_folder,
-    folder::{ADAPTERS, IMPROVEMENT_REPORT_FILE},
+    folder::{ADAPTERS, CORRECTIONS_FILE, IMPROVEMENT_REPORT_FILE},
     links::{self, LINKS, point},
 };
 
 const PREFIX: &str = "improved-";
 const PROGRESS_FILE: &str = ".improving";
+/// The field of the stored report that says which adapter and corrections it is about.
+const BASIS: &str = "basis";
 
 /// The file in which `tina improve` records where the `best` and `latest` symlinks pointed before,
 /// one target per line, so that the change can be undone.
@@ -84,16 +89,29 @@ pub fn is_improvement(name: &str) -> bool {
 
 /// Keeps the JSON report of `tina improve`, so that the dashboard can show it later.
 pub fn save_report(run_dir: &Path, json: &str) -> io::Result<()> {
-    replace_file(&run_dir.join(IMPROVEMENT_REPORT_FILE), format!("{json}\n"))
+    let mut report: Map<String, Value> = serde_json::from_str(json)?;
+    report.insert(BASIS.to_owned(), basis(run_dir));
+    let report = Value::Object(report);
+    replace_file(
+        &run_dir.join(IMPROVEMENT_REPORT_FILE),
+        format!("{report}\n"),
+    )
 }
 
-/// Returns the last report, unless `best` has moved since, as it does when the run is resumed.
+/// Returns the last report, unless the corrections have changed since, or `best` has moved, as it does
+/// when the run is resumed.
 pub fn last_report(run_dir: &Path) -> Option<Value> {
     let json = fs::read(run_dir.join(IMPROVEMENT_REPORT_FILE)).ok()?;
-    let report: Value = serde_json::from_slice(&json).ok()?;
+    let mut report: Map<String, Value> = serde_json::from_slice(&json).ok()?;
+    let is_current = report.remove(BASIS)? == basis(run_dir);
+    is_current.then_some(Value::Object(report))
+}
+
+fn basis(run_dir: &Path) -> Value {
     let best = links::target(&run_dir.join(ADAPTERS), "best").ok();
-    let is_current = report["adapter"].is_null() || report["adapter"].as_str() == best.as_deref();
-    is_current.then_some(report)
+    let corrections = fs::read(run_dir.join(CORRECTIONS_FILE)).unwrap_or_default();
+    let digest = hex(&sha256(&corrections));
+    json!({"best": best, "corrections": digest})
 }
 
 /// Publishes the progress of `tina improve` to other processes, such as the dashboard's server.
@@ -153,5 +171,16 @@ mod tests {
 
         fs::write(folder.path().join(PROGRESS_FILE), "killed at step 3\n").unwrap();
         assert_eq!(ImproveProgress::read(folder.path()), None);
+    }
+
+    #[test]
+    fn a_report_is_only_shown_until_the_corrections_change() {
+        let folder = tempfile::tempdir().unwrap();
+        let report = json!({"adapter": null, "message": "unchanged"});
+        save_report(folder.path(), &report.to_string()).unwrap();
+        assert_eq!(last_report(folder.path()), Some(report));
+
+        fs::write(folder.path().join(CORRECTIONS_FILE), "{}").unwrap();
+        assert_eq!(last_report(folder.path()), None);
     }
 }

@@ -52,7 +52,8 @@ pub fn warnings(run_dir: &Path) -> Vec<String> {
 pub fn warnings_within(run_dir: &Path, bytes: u64) -> Vec<String> {
     let text = end_of_log(&run_dir.join(WARNINGS_FILE), bytes).unwrap_or_default();
     let mut warnings: Vec<String> = Vec::new();
-    for line in text.lines() {
+    // The bytes may begin within a warning.
+    for line in text.lines().skip_while(|line| line.starts_with(INDENT)) {
         match (line.strip_prefix(INDENT), warnings.last_mut()) {
             (Some(rest), Some(warning)) => *warning += &format!("\n{rest}"),
             _ => warnings.push(line.to_owned()),
@@ -82,5 +83,6 @@ mod tests {
         assert_eq!(all, ["a", "b", "c", "d", traceback, "e"]);
         let newest = ["b", "c", "d", "it failed: \tline 3  KeyError", "e"];
         assert_eq!(warnings(folder.path()), newest);
+        assert_eq!(warnings_within(folder.path(), 18), ["e"]);
     }
 }

@@ -173,6 +173,11 @@ impl FailureTracker {
         self.working.insert(reward);
     }
 
+    /// Lets the reward's next error be reported as a first one.
+    pub fn report_next_error(&mut self, reward: usize) {
+        self.reported.remove(&reward);
+    }
+
     pub fn is_working(&self, reward: usize) -> bool {
         self.working.contains(&reward)
     }

@@ -243,7 +243,7 @@ impl Report {
     }
 
     pub(crate) fn save_table(&self, note: &dyn Fn(String)) {
-        if let Err(error) = self.table().write(&self.folder) {
+        if let Err(error) = self.public_table().write(&self.folder) {
             note(format!(
                 "the table can't be saved for the dashboard: {error}"
             ));

@@ -1,5 +1,8 @@
 //! Formats the result of a sweep as a table.
 
+use std::cmp::Reverse;
+
+use tina_config::public_override;
 use tina_results::{
     measure::{Measure, reward_decimals},
     words,
@@ -21,6 +24,19 @@ const HEAD: [&str; SWEEP_COLUMNS] = [
 const DIFFERENCE_COLUMN: usize = 5;
 
 impl Report {
+    /// Returns the table for the dashboard, whose readers must not see a varied URL or API key.
+    pub(crate) fn public_table(&self) -> SweepTable {
+        let mut values = Vec::new();
+        for setting in &self.settings {
+            values.extend(setting.values.clone());
+        }
+
+        let mut table = self.table();
+        let labels = table.rows.iter_mut().map(|row| &mut row.cells[0]);
+        hide_private_values(labels.chain(&mut table.remarks), values);
+        table
+    }
+
     pub fn table(&self) -> SweepTable {
         let (name, unit) = if self.metric.is_graded() {
             ("Mean reward", "")
@@ -52,6 +68,28 @@ impl Report {
             head: HEAD.map(str::to_owned),
             rows,
             remarks: failures.chain(self.caveats.iter().cloned()).collect(),
+        }
+    }
+}
+
+/// Replaces each `KEY=VALUE` of the varied `values` by what may be shown of it.
+fn hide_private_values<'a>(
+    texts: impl Iterator<Item = &'a mut String>,
+    mut values: Vec<(String, String)>,
+) {
+    // One value may be the beginning of another, whose end would then stay.
+    values.sort_by_key(|(_, value)| Reverse(value.len()));
+    let mut replacements = Vec::new();
+    for (key, value) in values {
+        let shown = public_override(&key, &value);
+        if shown != value {
+            replacements.push((format!("{key}={value}"), format!("{key}={shown}")));
+        }
+    }
+
+    for text in texts {
+        for (private, shown) in &replacements {
+            *text = text.replace(private.as_str(), shown);
         }
     }
 }
@@ -120,4 +158,30 @@ fn cells(setting: &SettingReport, measure: Measure) -> [String; SWEEP_COLUMNS] {
         (setting.cost_usd > 0.0).then(|| words::cost("", setting.cost_usd)),
     ];
     cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_and_remarks_lose_their_private_values() {
+        let values = [
+            ("learner.lr", "1e-4"),
+            ("teacher.url", "https://me:SECRET@a"),
+            ("teacher.url", "https://me:SECRET@a/SECRET"),
+            ("model.source", "/SECRET/model"),
+        ];
+        let mut texts = values.map(|(key, value)| format!("{key}={value} won"));
+        let values = values.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        hide_private_values(texts.iter_mut(), values.to_vec());
+
+        let expected = [
+            "learner.lr=1e-4 won",
+            "teacher.url=(omitted) won",
+            "teacher.url=(omitted) won",
+            "model.source=model won",
+        ];
+        assert_eq!(texts, expected);
+    }
 }

@@ -381,6 +381,11 @@ fn the_dashboard_has_the_numbers_of_the_commands() {
         );
     }
 
+    // A report is for others, so it has none of these answers.
+    assert_eq!(bench.run(&["run", "report", "runs/a"]).status, Some(0));
+    let saved = fs::read_to_string(bench.path("runs/a/report.html")).unwrap();
+    assert!(saved.contains(r#""target":null"#) && !saved.contains(r#""target":{"#));
+
     let sweep = Server::start(&bench, &["show", "runs/t-sweep"]);
     browser.open(&format!("http://{}", sweep.address));
     assert_sweep(&mut browser, &report);

@@ -248,6 +248,13 @@ impl EventLoop {
     }
 
     fn execute_failure_actions(&mut self) {
+        // An error that a pause may have caused mustn't use up the reward's only report.
+        if !self.stalls.failed_rewards.is_empty() && !self.has_just_stalled() {
+            for reward in std::mem::take(&mut self.stalls.failed_rewards) {
+                self.failures.report_next_error(reward);
+            }
+        }
+
         for action in self.failures.take_actions() {
             match action {
                 Action::Release(completion) => self.release(completion),
@@ -326,10 +333,12 @@ impl EventLoop {
 
     fn report_first_error(&mut self, failure: &Failure) {
         if self.has_just_stalled() {
+            self.stalls.failed_rewards.push(failure.reward);
             return self.reporter.warn(format!(
-                "the coordinator's pause has interrupted a call of {} ({}). Further failures are only counted",
+                "a call of {} failed right after the coordinator's pause, which may be the cause: {}{}",
                 self.reward_name(failure),
-                failure.reason
+                failure.reason,
+                self.end_of_log(failure)
             ));
         }
         self.reporter.warn(format!(

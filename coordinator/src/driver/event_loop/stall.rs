@@ -14,6 +14,8 @@ const AFTERMATH: Duration = Duration::from_secs(2);
 pub(super) struct StallWatch {
     last_event: Option<Duration>,
     last_stall_end: Option<Duration>,
+    /// The rewards whose first error came right after a stall.
+    pub(super) failed_rewards: Vec<usize>,
 }
 
 impl EventLoop {

@@ -200,6 +200,11 @@ pub enum ConversationError {
     NotText { turn: usize },
     #[error("the conversation has no final user message to respond to")]
     NoQuestion,
+    #[error(
+        "the last reply of the conversation follows a tool's result; to read conversations with \
+         tool calls, set data.tools to a file with the tools' definitions"
+    )]
+    ToolResult,
 }
 
 impl Conversation {
@@ -219,6 +224,9 @@ impl Conversation {
         let mut turns = turns(value, options)?;
         while turns.last().is_some_and(|turn| turn.role == "assistant") {
             turns.pop();
+        }
+        if turns.last().is_some_and(|turn| turn.role == "tool") {
+            return Some(Err(ConversationError::ToolResult));
         }
         let mut earlier = Vec::with_capacity(turns.len());
         for (index, turn) in turns.iter().enumerate() {
@@ -291,7 +299,17 @@ mod tests {
         }
         let image = json!([{"role": "user", "content": [{"type": "image_url", "image_url": "x"}]}]);
         let alone = json!([{"role": "assistant", "content": "2"}]);
-        for (broken, word) in [(image, "turn 1"), (alone, "no final user message")] {
+        let with_tool = json!([
+            {"role": "user", "content": "1 + 1?"},
+            {"role": "assistant", "content": "", "tool_calls": [{"name": "add"}]},
+            {"role": "tool", "content": "2"},
+            {"role": "assistant", "content": "It is 2."},
+        ]);
+        for (broken, word) in [
+            (image, "turn 1"),
+            (alone, "no final user message"),
+            (with_tool, "data.tools"),
+        ] {
             let error = Conversation::read(&broken, &ReaderOptions::DEFAULT)
                 .unwrap()
                 .unwrap_err()

@@ -1,6 +1,6 @@
 //! The short run of `tina doctor --full`. It is an ordinary run with a worker and a rank on each GPU.
 
-use std::{fs, sync::Arc};
+use std::sync::Arc;
 
 use tina_base::{device::DeviceName, threads};
 use tina_config::{Backend, RunConfig, is_public_value};
@@ -10,7 +10,7 @@ use tina_model::TextModel;
 use tina_prepare::StartOptions;
 use tina_proto::v1::RunStatus;
 use tina_results::words;
-use tina_run::{StopCause, messages::WARNINGS_FILE};
+use tina_run::{StopCause, messages};
 use tokio::sync::{mpsc, watch};
 
 use super::{
@@ -127,16 +127,15 @@ impl Trial {
 
     /// Reads the run's file, because its events don't tell warnings from other notes, and omit restarts.
     fn warnings(&self) -> Vec<Finding> {
-        let path = self.config().run_dir().join(WARNINGS_FILE);
-        let text = fs::read_to_string(path).unwrap_or_default();
-        if self.has_private_settings && !text.is_empty() {
-            eprint!("the run's warnings:\n{text}");
+        let warnings = messages::warnings_within(&self.config().run_dir(), u64::MAX);
+        if self.has_private_settings && !warnings.is_empty() {
+            eprintln!("the run's warnings:\n{}", warnings.join("\n"));
             let detail = "they aren't in this report, because they may quote --set";
             return vec![Finding::new("run warnings", Status::Warning, detail)];
         }
-        let lines = text.lines().take(MAX_WARNINGS);
-        lines
-            .map(|line| Finding::new("run warning", Status::Warning, line))
+        let first = warnings.iter().take(MAX_WARNINGS);
+        first
+            .map(|text| Finding::new("run warning", Status::Warning, messages::as_line(text)))
             .collect()
     }
 
