@@ -116,7 +116,11 @@ fn commands_say_which_step_they_take() {
         ("eval r@1 --adapter 2", 2, "already names an adapter"),
         ("sample model@best hi", 1, "model is not a run"),
         ("status r@best", 2, "takes a whole run"),
-        ("run rollouts r@base", 1, "not a step"),
+        (
+            "run rollouts r@base",
+            1,
+            "step 0 has no training completions",
+        ),
         ("up runs/r --resume", 1, "give runs/r/config.toml"),
     ] {
         expect(&bench, line, status, words);

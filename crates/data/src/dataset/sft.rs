@@ -22,7 +22,8 @@ use crate::{
         tokenized::TokenizedRow,
         traces::reasoning_of,
     },
-    object, rows,
+    object,
+    prompts::solution::solution_in_row,
 };
 
 pub use self::{
@@ -253,12 +254,6 @@ fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, SftTargetError> {
 /// Returns the worked solution in a field of the example's row.
 pub fn worked_solution(prompt: &Prompt, field: &str) -> Option<String> {
     solution_in_row(prompt.row.as_deref()?, field)
-}
-
-pub(crate) fn solution_in_row(row: &str, field: &str) -> Option<String> {
-    let row = object(row).ok()?;
-    let solution = rows::text(&*rows::field(&row, field)?);
-    solution.filter(|text| !text.trim().is_empty())
 }
 
 fn solution(prompt: &Prompt, field: &str) -> Result<String, SftTargetError> {

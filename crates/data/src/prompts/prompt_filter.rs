@@ -17,11 +17,11 @@ use super::{
     packed::PackedPrompts,
     prepared::{PreparedPrompts, PromptIndex, SourcePrompts},
     prompt::extract_marked_thought,
+    solution::solution_in_row,
 };
 use crate::{
     DataError, Example, ProgressCallback, Prompt, PromptRenderer, ReadProgress, SourceReport,
     conversion::row_reward::rewards_need_rows,
-    dataset::sft::solution_in_row,
     sources::{
         spec::{SourceSpec, Sources},
         stream::stream_examples,
