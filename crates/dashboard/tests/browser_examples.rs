@@ -83,9 +83,15 @@ async fn sft_shows_its_targets_and_what_rl_broke_of_it() {
         assert_eq!(text_of(&mut browser, ".pair h3"), "After step 2");
 
         browser.eval("go({ view: 'completions', round: 'train 2' })");
-        browser.wait_for_text(".target", "<b>2.0</b><|end|>");
-        type_into(&mut browser, "search completions", "2.1");
-        browser.wait_for_text(".target", "not trained on");
+        if let Some(report) = url.strip_prefix("file://") {
+            // A report is shared, and the targets may be private conversations.
+            let html = std::fs::read_to_string(report).unwrap();
+            assert!(html.contains("1 + 5") && !html.contains("b>2.0"));
+        } else {
+            browser.wait_for_text(".target", "<b>2.0</b><|end|>");
+            type_into(&mut browser, "search completions", "2.1");
+            browser.wait_for_text(".target", "not trained on");
+        }
         browser.assert_nothing_thrown();
     }
 }
