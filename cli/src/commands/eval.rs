@@ -210,6 +210,18 @@ fn default_adapters(config: &RunConfig, named: Option<AdapterName>) -> Vec<Strin
     adapters
 }
 
+fn chosen_adapters(args: &Args, config: &RunConfig, named: Option<AdapterName>) -> Vec<String> {
+    if !args.adapters.is_empty() {
+        return args.adapters.clone();
+    }
+    let mut adapters = default_adapters(config, named);
+    if args.no_score {
+        // Without scores there is nothing to compare with the base model.
+        adapters.drain(..adapters.len() - 1);
+    }
+    adapters
+}
+
 fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let reference = arguments::reference(&args.config, None)?;
     if reference.adapter.is_some() && !args.adapters.is_empty() {
@@ -221,14 +233,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     if suites.is_empty() {
         suites.push(HELD_OUT.to_owned());
     }
-    let mut adapters = args.adapters.clone();
-    if adapters.is_empty() {
-        adapters = default_adapters(&config, reference.adapter);
-        if args.no_score {
-            // Without scores there is nothing to compare with the base model.
-            adapters.drain(..adapters.len() - 1);
-        }
-    }
+    let adapters = chosen_adapters(args, &config, reference.adapter);
 
     // A config defaults to the settings of the Tina paper, which don't suit the examples of a task that
     // has its own metrics, nor batch inference.
