@@ -8,6 +8,8 @@ use super::{AlgorithmSection, Importance, RunConfig};
 const MAX_TOKENS: u32 = 512;
 /// The longest default warm-up of SFT on a trained adapter.
 const MAX_SFT_WARMUP_STEPS: u64 = 15;
+/// The default completion limit for a reasoning model, in tokens.
+pub const REASONING_TOKENS: usize = 4096;
 pub use tina_model_files::MICRO_BATCH_TOKENS;
 
 /// The defaults that were derived from a model.

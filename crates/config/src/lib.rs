@@ -63,7 +63,7 @@ use std::path::{Path, PathBuf};
 
 pub use changes::{FILE_KEYS, SettingChange, change_rule};
 pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
-pub use derived::{Derived, MICRO_BATCH_TOKENS};
+pub use derived::{Derived, MICRO_BATCH_TOKENS, REASONING_TOKENS};
 pub use device_overrides::overrides_with_devices;
 pub use differences::differing_settings;
 use files::ConfigFiles;

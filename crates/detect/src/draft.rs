@@ -38,8 +38,6 @@ const CALCULATION_TOKENS: usize = 24;
 /// The number of tokens that a completion may have beyond the longest reference answer. The margin
 /// is needed because an untrained model wraps its answer in a sentence.
 const SENTENCE_TOKENS: usize = 12;
-/// The default of `sampling.max_tokens` for a model that thinks.
-const THINKING_TOKENS: usize = 4096;
 /// The number of prompt tokens reserved for the instruction and the chat template.
 const TEMPLATE_TOKENS: usize = 128;
 /// The default of `data.max_prompt_tokens`.
@@ -154,7 +152,7 @@ impl Limits {
         let max_tokens = match kind {
             _ if !with_reasoning.is_empty() => Some(for_longest()?),
             _ if data.solutions.is_some() && approach.thinks_in_rl => {
-                Some(for_longest()?.max(THINKING_TOKENS.min(room)))
+                Some(for_longest()?.max(tina_config::REASONING_TOKENS.min(room)))
             }
             _ if data.solutions.is_some() => Some(for_longest()?),
             _ if kind.is_for_checker() || approach.reasons => None,

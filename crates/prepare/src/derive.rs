@@ -23,8 +23,6 @@ const HIGHEST_LR: f64 = 1e-3;
 /// few rambling completions would otherwise dominate the step time.
 const COMPLETION_TO_PROMPT_RATIO: usize = 2;
 const ANSWER_TOKENS: std::ops::RangeInclusive<usize> = 128..=512;
-/// The default completion limit for a reasoning model, in tokens.
-const REASONING_TOKENS: usize = 4096;
 
 /// Fills in unset config keys and returns each as `key = value`. `model` must have the run's chat
 /// template. `eval.examples` is capped at the size of the held-out set.
@@ -78,7 +76,7 @@ fn rounded(value: f64) -> f64 {
 /// `context` is the model's context length, all in tokens.
 fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
     let usual = if thinks {
-        REASONING_TOKENS
+        tina_config::REASONING_TOKENS
     } else {
         (COMPLETION_TO_PROMPT_RATIO * prompt).clamp(*ANSWER_TOKENS.start(), *ANSWER_TOKENS.end())
     };

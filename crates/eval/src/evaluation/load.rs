@@ -43,11 +43,7 @@ pub(super) fn load(
     let (names, policies) = load_adapters(&subject)?;
 
     let mut rendered = SuitePrompts::render(&options, stored_run, &suites, &mut text, note)?;
-    options.own_rewards = rendered.choose_scorers(&options)?;
-    if !options.is_scored {
-        make_answers_optional(&mut options.config);
-        options.config.reward.clear();
-    }
+    choose_rewards(&mut options, &mut rendered)?;
     let options = &options;
     let prompts = &rendered.prompts;
     let mut caveats = caveats::of_templates(&subject, &suites)?;
@@ -105,6 +101,19 @@ pub(super) fn load(
         examples: rendered.examples,
         model_digest: subject.model_digest,
     })
+}
+
+/// Batch inference loses its rewards only now, because they decide which rows are held out.
+fn choose_rewards(
+    options: &mut EvaluationOptions,
+    prompts: &mut SuitePrompts,
+) -> Result<(), EvalError> {
+    options.own_rewards = prompts.choose_scorers(options)?;
+    if !options.is_scored {
+        make_answers_optional(&mut options.config);
+        options.config.reward.clear();
+    }
+    Ok(())
 }
 
 /// Returns the names of the adapters, and the adapters in the same order.
