@@ -27,7 +27,7 @@ RUN pip install --no-cache-dir --no-deps --target /wheel "nvidia-cublas-cu12>=12
 
 FROM python:3.12-slim-bookworm AS kernels
 COPY .ci/gate/machine_code.py /tina/.ci/gate/
-COPY crates/model/src/cuda/ptx /tina/crates/model/src/cuda/ptx
+COPY crates/engine/model/src/cuda/ptx /tina/crates/engine/model/src/cuda/ptx
 RUN python /tina/.ci/gate/machine_code.py --cubins /kernels
 
 FROM debian:bookworm-slim AS cpu

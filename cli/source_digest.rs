@@ -13,7 +13,12 @@ const EXTENSIONS: [&str; 4] = ["rs", "ptx", "py", "sql"];
 
 /// Returns the files of the workspace at `root` that decide what a process computes.
 pub(crate) fn source_files(root: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut crates = entries(&root.join("crates"))?;
+    let mut crates = Vec::new();
+    for subject in entries(&root.join("crates"))? {
+        if subject.is_dir() {
+            crates.extend(entries(&subject)?);
+        }
+    }
     crates.extend(TOP_LEVEL_CRATES.map(|name| root.join(name)));
 
     let mut files = vec![root.join("Cargo.lock")];

@@ -30,34 +30,34 @@ CLUSTER_TEST = "cluster::training::a_cluster_trains"
 
 # Filters for tests/main.rs, with the paths whose subject they test.
 END_TO_END_TESTS = {
-    "cluster::": "coordinator/* crates/prepare/* learner/* rollout-worker/*",
-    "cluster::pipelining::": "crates/scheduler/* crates/sampler/*",
-    "commands::check::": "cli/* crates/eval/*",
-    "commands::eval::": "crates/eval/*",
-    "commands::export::": "crates/export/*",
-    "commands::improve::": "cli/*improve* crates/improve/*",
-    "commands::init::": "cli/*init* crates/detect/*",
-    "commands::monitoring::": "proto/* crates/dashboard/* crates/metrics/* crates/results/*",
-    "commands::reward::": "crates/reward/* crates/verifier/* crates/scoring/*",
-    "commands::serve::": "crates/serve/*",
-    "commands::sweep::": "crates/sweep/*",
-    "data::tasks::": "crates/data/*",
-    "faults::simulation::": "crates/scheduler/*",
+    "cluster::": "coordinator/* crates/runs/prepare/* learner/* rollout-worker/*",
+    "cluster::pipelining::": "crates/core/scheduler/* crates/core/sampler/*",
+    "commands::check::": "cli/* crates/commands/eval/*",
+    "commands::eval::": "crates/commands/eval/*",
+    "commands::export::": "crates/commands/export/*",
+    "commands::improve::": "cli/*improve* crates/commands/improve/*",
+    "commands::init::": "cli/*init* crates/datasets/detect/*",
+    "commands::monitoring::": "proto/* crates/commands/dashboard/* crates/runs/metrics/* crates/runs/results/*",
+    "commands::reward::": "crates/rewards/reward/* crates/rewards/verifier/* crates/rewards/scoring/*",
+    "commands::serve::": "crates/commands/serve/*",
+    "commands::sweep::": "crates/commands/sweep/*",
+    "data::tasks::": "crates/datasets/data/*",
+    "faults::simulation::": "crates/core/scheduler/*",
     "gpu::documented_commands::": "deploy/*.toml",
-    "gpu::self_test::": "crates/model/src/cuda/* tests/gpu-emulator/src/*",
-    "rewards::": "crates/scoring/*",
-    "rewards::environments::": "crates/environment/*",
-    "runs::earlier_releases::": "crates/config/* crates/data/* crates/run/*",
-    "runs::early_stopping::": "crates/scheduler/src/stop_policy/*",
-    "runs::fork::": "crates/prepare/*",
-    "runs::replay::": "crates/batch/* crates/config/src/sections.rs learner/src/replay.rs",
-    "runs::remote_store::": "crates/run-store/*",
-    "security::": "crates/net/*",
-    "tinker::": "crates/tinker/*",
-    "training::exploration::": "crates/batch/*",
-    "training::reasoning::": "crates/chat/* crates/reply/*",
-    "training::remote_teacher::": "crates/http-client/src/openai* crates/serve/*logprobs* learner/src/algorithm/teacher*",
-    "trl_replay::": "crates/trainer/*",
+    "gpu::self_test::": "crates/engine/model/src/cuda/* tests/gpu-emulator/src/*",
+    "rewards::": "crates/rewards/scoring/*",
+    "rewards::environments::": "crates/core/environment/*",
+    "runs::earlier_releases::": "crates/runs/config/* crates/datasets/data/* crates/runs/run/*",
+    "runs::early_stopping::": "crates/core/scheduler/src/stop_policy/*",
+    "runs::fork::": "crates/runs/prepare/*",
+    "runs::replay::": "crates/core/batch/* crates/runs/config/src/sections.rs learner/src/replay.rs",
+    "runs::remote_store::": "crates/runs/run-store/*",
+    "security::": "crates/support/net/*",
+    "tinker::": "crates/commands/tinker/*",
+    "training::exploration::": "crates/core/batch/*",
+    "training::reasoning::": "crates/text/chat/* crates/text/reply/*",
+    "training::remote_teacher::": "crates/support/http-client/src/openai* crates/commands/serve/*logprobs* learner/src/algorithm/teacher*",
+    "trl_replay::": "crates/core/trainer/*",
 }
 
 CHECK_REFERENCES = ".ci/manual/references --check"
@@ -68,7 +68,7 @@ SCRIPTS = {
     ".ci/gate/deny": "*Cargo.toml Cargo.lock deny.toml .ci/gate/deny",
     CHECK_REFERENCES: "cli/* docs/commands.md .ci/manual/references",
     ".ci/python": "python/* bench/figures/* bench/gpu/* bench/results/* .ci/* .github/workflows/ci.yml",
-    ".ci/torch": "crates/torch/* crates/model/src/torch/* python/tests/with_torch/* tests/*/torch.rs .ci/torch "
+    ".ci/torch": "crates/engine/torch/* crates/engine/model/src/torch/* python/tests/with_torch/* tests/*/torch.rs .ci/torch "
     ".ci/tools/requirements/torch.txt .ci/pytorch/*preloaded_torch.py .ci/pytorch/architectures.py",
 }
 LINUX_SCRIPTS = {".ci/gate/scripts", ".ci/kernels --check", ".ci/torch"}
@@ -178,7 +178,7 @@ def make_plan(paths: set[str], workspace: Workspace) -> Plan:
             plan.end_to_end |= end_to_end_filters(path)
 
     # The forecast's tests compare its formulas with the kernels that are launched.
-    if any(is_within(path, "crates/model/src/cuda") for path in code):
+    if any(is_within(path, "crates/engine/model/src/cuda") for path in code):
         plan.packages.add("tina-eval")
 
     edited_packages = {owner for path in code if (owner := workspace.owner(path))}

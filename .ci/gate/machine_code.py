@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-PTX = ROOT / "crates/model/src/cuda/ptx"
+PTX = ROOT / "crates/engine/model/src/cuda/ptx"
 TOOLS = ROOT / "target/ptxas"
 # Every driver for CUDA 12 or newer loads the machine code of this ptxas.
 WHEELS = ["nvidia-cuda-nvcc-cu12==12.9.86", "nvidia-cuda-nvdisasm==13.5.76"]

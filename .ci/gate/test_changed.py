@@ -19,7 +19,7 @@ def workspace() -> Workspace:
 
 
 def test_an_edit_runs_the_tests_of_its_package_and_subject(workspace: Workspace) -> None:
-    plan = make_plan({"crates/scheduler/src/dispatch.rs"}, workspace)
+    plan = make_plan({"crates/core/scheduler/src/dispatch.rs"}, workspace)
     tests = {CLUSTER_TEST, "cluster::pipelining::", "faults::simulation::", *SOURCE_RULES}
     assert plan == Plan({"tina-scheduler"}, tests, [], has_rust_changes=True)
     assert changed.target_options(plan, workspace) == ["--lib", "--test=main"]
@@ -29,7 +29,7 @@ def test_an_edit_runs_the_tests_of_its_package_and_subject(workspace: Workspace)
 
 
 def test_one_command_builds_the_unit_and_integration_tests(workspace: Workspace) -> None:
-    plan = make_plan({"crates/model/src/decoder.rs"}, workspace)
+    plan = make_plan({"crates/engine/model/src/decoder.rs"}, workspace)
     selection = ["--package=tina", "--package=tina-model", "--lib", "--test=main", "--test=model_integration"]
     assert changed.build_command(plan, workspace) == ["cargo", "test", "--no-run", *selection]
     assert changed.build_command(Plan(), workspace) is None
@@ -46,7 +46,7 @@ def test_a_file_runs_the_tests_that_read_it(workspace: Workspace) -> None:
 
 def test_a_file_belongs_to_the_innermost_package(workspace: Workspace) -> None:
     assert workspace.owner("proto/codegen/src/main.rs") == "tina-proto-codegen"
-    assert workspace.owner("crates/model-files/src/lib.rs") == "tina-model-files"
+    assert workspace.owner("crates/engine/model-files/src/lib.rs") == "tina-model-files"
 
 
 def test_the_lock_file_affects_everything(workspace: Workspace) -> None:

@@ -34,7 +34,7 @@ import torch
 import transformers
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "crates/torch/tests"))
+sys.path.append(str(ROOT / "crates/engine/torch/tests"))
 
 import tiny_models
 

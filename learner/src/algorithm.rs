@@ -1,4 +1,4 @@
-//! What the learner computes from a batch. `crates/batch` has each method's counterpart on the coordinator.
+//! What the learner computes from a batch. `crates/core/batch` has each method's counterpart on the coordinator.
 //!
 //! - `step` trains on one batch, with SFT or GRPO, and `objective` assigns its advantages and loss weights.
 //! - `teacher`, `entropy_bonus` and `self_imitation` each add their method to those.

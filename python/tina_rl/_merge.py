@@ -15,7 +15,7 @@ import torch
 
 from tina_rl._binary import LostUpdateError, UnsupportedError
 
-# These are the limits of `tina export`, in crates/model/src/retention.rs.
+# These are the limits of `tina export`, in crates/engine/model/src/retention.rs.
 _MAX_BIAS = 0.1
 _MAX_NOISE = 50.0
 _HALF_TYPES = (torch.bfloat16, torch.float16)

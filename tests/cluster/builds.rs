@@ -120,10 +120,10 @@ fn the_digest_follows_what_is_compiled_and_nothing_else() {
     let root = folder.path();
     let compiled = [
         "Cargo.lock",
-        "crates/trainer/src/loss/gspo.rs",
-        "crates/model/src/cuda/ptx/sm_80/rope.ptx",
-        "crates/torch/src/runner/main.py",
-        "crates/run/src/journal/schema.sql",
+        "crates/core/trainer/src/loss/gspo.rs",
+        "crates/engine/model/src/cuda/ptx/sm_80/rope.ptx",
+        "crates/engine/torch/src/runner/main.py",
+        "crates/runs/run/src/journal/schema.sql",
         "learner/src/ranks/messages.rs",
     ];
     for name in compiled {
@@ -140,8 +140,8 @@ fn the_digest_follows_what_is_compiled_and_nothing_else() {
     for name in [
         "README.md",
         "crates/.DS_Store",
-        "crates/model/tests/parity.rs",
-        "crates/torch/src/runner/__pycache__/main.cpython-311.pyc",
+        "crates/engine/model/tests/parity.rs",
+        "crates/engine/torch/src/runner/__pycache__/main.cpython-311.pyc",
         "learner/src/lib.rs~",
         "learner/src/.#lib.rs",
     ] {

@@ -70,7 +70,7 @@ fn a_length_reward_without_token_counts_says_how_to_supply_them() {
 }
 
 /// Completions of SmolLM2-135M-Instruct, each with its expected score.
-const SMOLLM2: &str = include_str!("../../crates/verifier/tests/answers/smollm2.jsonl");
+const SMOLLM2: &str = include_str!("../../crates/rewards/verifier/tests/answers/smollm2.jsonl");
 
 #[test]
 fn the_config_that_init_writes_judges_a_small_model_as_a_person_would() {

@@ -1,7 +1,7 @@
 //! Deterministic simulation tests. The real coordinator, rollout workers and learner, including
 //! gRPC, journal, engine and trainer, run in virtual time under turmoil. A seed determines message
 //! delays, network partitions, crashes and restarts, and replays exactly until shutdown.
-//! `crates/scheduler/src/simulation/` simulates the scheduler alone with many more seeds.
+//! `crates/core/scheduler/src/simulation/` simulates the scheduler alone with many more seeds.
 
 mod world;
 

@@ -9,7 +9,7 @@ mod fixtures;
 mod forecast;
 mod memory;
 #[allow(dead_code, reason = "the tests need only the portable kernels")]
-#[path = "../../crates/model/src/cuda/ptx/mod.rs"]
+#[path = "../../crates/engine/model/src/cuda/ptx/mod.rs"]
 mod ptx;
 mod real_model;
 mod real_size;

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::fixtures::{Bench, FOR_GPUS, tina, with_gpus};
 
-const TOP_K: &str = include_str!("../../crates/model/src/cuda/ptx/sm_80/top_k.ptx");
+const TOP_K: &str = include_str!("../../crates/engine/model/src/cuda/ptx/sm_80/top_k.ptx");
 const SPOIL: &str = "TINA_GPU_EMULATOR_SPOIL";
 const DEFECTS: [&str; 3] = ["index", "term", "sign"];
 const ON_GPU: [&str; 4] = ["--device", "cuda:0", "--set", "run.steps=1"];

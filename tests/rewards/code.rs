@@ -1,4 +1,4 @@
-//! Tests the `code` reward in the commands that use it. `crates/scoring/src/sandbox` tests how code is run.
+//! Tests the `code` reward in the commands that use it. `crates/rewards/scoring/src/sandbox` tests how code is run.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Output};
 

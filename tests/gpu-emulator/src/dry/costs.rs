@@ -362,7 +362,7 @@ mod tests {
     use crate::{Launch, Module};
 
     const PTX: &str =
-        include_str!("../../../../crates/model/src/cuda/ptx/sm_80/decode_attention.ptx");
+        include_str!("../../../../crates/engine/model/src/cuda/ptx/sm_80/decode_attention.ptx");
 
     fn has_cost(module: &Module, name: &str) -> bool {
         let kernel = module.kernel(name).unwrap();

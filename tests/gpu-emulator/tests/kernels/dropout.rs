@@ -12,7 +12,7 @@ const SCALE: f32 = 4.0 / 3.0;
 /// The number of modules and the LoRA columns of each. Some need padding, or half of an MMA.
 const SHAPES: [(usize, usize); 4] = [(1, 8), (2, 32), (3, 8), (3, 40)];
 
-/// A copy of `mix` in crates/kernels/src/scatter.rs.
+/// A copy of `mix` in crates/engine/kernels/src/scatter.rs.
 fn mix(x: u64) -> u64 {
     let mut z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -12,7 +12,7 @@ mod gpu;
 mod loads;
 mod modules;
 #[allow(dead_code, reason = "the tests need only the portable kernels")]
-#[path = "../../../../crates/model/src/cuda/ptx/mod.rs"]
+#[path = "../../../../crates/engine/model/src/cuda/ptx/mod.rs"]
 mod ptx;
 mod rows;
 mod sampling;

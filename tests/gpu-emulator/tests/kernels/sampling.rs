@@ -1,5 +1,5 @@
 //! Compares the sampling kernel `sample_tokens` with a reference that follows
-//! crates/kernels/src/distribution.rs, using f64 and a full sort.
+//! crates/engine/kernels/src/distribution.rs, using f64 and a full sort.
 
 use tina_gpu_emulator::with_gpu;
 
