@@ -93,6 +93,7 @@ TABLES = {
     "trl_race_sft": Benchmark(trl_race.measure_sft, (gradient_filter.DATASET,)),
     "family_turns": Benchmark(family_race.measure_turns),
     "family_training": Benchmark(family_race.measure_training),
+    "family_grpo": Benchmark(family_race.measure_grpo),
     "torch_race": Benchmark(torch_race.measure),
     "gradient_filter": Benchmark(gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Benchmark(tasks.measure, tasks.DATASETS),
@@ -115,7 +116,7 @@ TABLES = {
     "svamp": Benchmark(gsm8k_360m.measure_svamp, (gsm8k_360m.CHECKOUT, gsm8k_360m.SVAMP)),
 }
 RACES = {"gsm8k_race", "gsm8k_race_amx", "gsm8k_race_without_kl", "torch_race", "trl_race", "trl_race_sft"}
-RACES |= {"family_training"}
+RACES |= {"family_grpo", "family_training"}
 TABLES_THAT_NEED_PYTHON = RACES | {
     "family_turns",
     "gym_tasks",
