@@ -32,11 +32,10 @@ mod update;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use tina_base::{GroupId, RoundId, Version};
-use tina_batch::{Exploration, ScoringInputs};
+use tina_batch::Exploration;
 use tina_config::RunConfig;
 use tina_data::{PromptFrame, SftSchedule};
 use tina_environment::ModelCall;
-use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_results::{Completion, Group};
 use tina_run::{
@@ -45,11 +44,7 @@ use tina_run::{
 };
 use tina_run_store::StoreUploader;
 use tina_scheduler::{Event, Scheduler, StopPolicy, StreamId};
-use tina_scoring::{
-    Controls, ProgramWatch, Scorer,
-    advantage::AdvantageFunction,
-    failures::{Failure, FailureTracker},
-};
+use tina_scoring::failures::Failure;
 use tina_trackers::TrackerTasks;
 use tokio::{
     sync::{
@@ -59,7 +54,7 @@ use tokio::{
     time::Instant,
 };
 
-pub(super) use self::{scaling::LocalProcesses, setup::Channels};
+pub(super) use self::{scaling::Scaling, setup::Channels};
 use super::{
     caller::{Caller, CallerCommand, FinishedRollout},
     episodes::Episodes,
@@ -69,6 +64,7 @@ use super::{
     reporter::Reporter,
     roles::Roles,
     round_tasks::RoundTasks,
+    scoring::Scoring,
 };
 use crate::{
     StopRequests,
@@ -87,7 +83,7 @@ pub(super) enum TaskResult {
     /// built-in rewards.
     Scored(Vec<Completion>, Duration),
     /// The controls of the rewards that a round is waiting for have been scored again.
-    Probed(RoundId, Result<(), Failure>),
+    HealthChecked(RoundId, Result<(), Failure>),
     /// Completions that have been committed to the journal (the run's database), and the time that
     /// the write took.
     Recorded(Vec<Arc<Completion>>, Duration),
@@ -127,8 +123,7 @@ pub(super) struct EventLoop {
     /// Events that resulted from executing commands and still have to be passed to the scheduler.
     pending: VecDeque<Event>,
     roles: Roles,
-    processes: LocalProcesses,
-    orders: scaling::OpenOrders,
+    scaling: Scaling,
     reporter: Reporter,
     policies: Policies,
     /// The digest of the base model that the adapter of `lora.init_from` was trained on.
@@ -145,18 +140,12 @@ pub(super) struct EventLoop {
     caller: Option<Caller>,
     /// Whether that program waits for the newest adapter to be written.
     is_save_requested: bool,
-    scorer: Scorer,
-    advantage_function: Option<AdvantageFunction>,
+    scoring: Scoring,
     exploration: Exploration,
-    scoring_inputs: ScoringInputs,
-    program_watch: ProgramWatch,
-    failures: FailureTracker,
-    controls: Controls,
+    reloader: reload::Reloader,
     stalls: stall::StallWatch,
-    tokenizer: Arc<Tokenizer>,
     /// The tokens that the model's context has left after the longest prompt.
     max_tokens_limit: u32,
-    unscored: Vec<Completion>,
     evaluation: Option<Arc<evaluation::PendingEvaluation>>,
     in_training: Option<step::StepBatch>,
     /// The task that uploads the run to `run.store`. The task must outlive the learner, because the
@@ -235,6 +224,19 @@ impl EventLoop {
         }
     }
 
+    /// Runs `task` until its round is cancelled. An error ends the run.
+    fn spawn_task<E: std::error::Error + Send + Sync + 'static>(
+        &mut self,
+        round: RoundId,
+        task: impl Future<Output = Result<TaskResult, E>> + Send + 'static,
+    ) {
+        let results = self.results.clone();
+        self.tasks.spawn(round, async move {
+            let result = task.await;
+            let _ = results.send(result.unwrap_or_else(|error| TaskResult::Failed(error.into())));
+        });
+    }
+
     /// Runs `work` and adds its duration to the coordinator's busy time.
     fn timed(&mut self, work: impl FnOnce(&mut Self)) {
         let began = Instant::now();
@@ -300,7 +302,7 @@ impl EventLoop {
                 self.reporter.add_work(took);
                 self.scored(all);
             }
-            TaskResult::Probed(round, result) => self.probed(round, result),
+            TaskResult::HealthChecked(round, result) => self.health_checked(round, result),
             TaskResult::Recorded(samples, took) => {
                 self.reporter.add_work(took);
                 if !samples.is_empty() {
@@ -357,10 +359,7 @@ impl EventLoop {
             self.notice_stall(now);
             self.scheduler.handle(now, event, &mut commands);
             // A process should have its threads before it gets the work.
-            self.processes
-                .launcher
-                .thread_shares
-                .update(&self.scheduler);
+            self.scaling.launcher.thread_shares.update(&self.scheduler);
             let policy = self.scheduler.policy();
             let is_first = self.policies.current().is_none();
             // The commands may start a weight sync, so the adapter must be in memory first.

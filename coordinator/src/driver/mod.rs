@@ -9,6 +9,7 @@
 //! - `prompts` provides the prompts of each step and evaluation. `episodes` runs multi-turn
 //!   episodes in an environment. [`caller`] talks to the Python script that drives the run.
 //! - `roles` holds the gRPC streams to the workers and the learner.
+//! - `scoring` holds the rewards, and makes the tasks that score completions.
 //! - `policies` manages the adapters.
 //! - `thread_shares` divides the CPU threads among the local processes.
 //! - `reporter` records steps, evaluations and costs, and publishes them as `events`.
@@ -35,6 +36,7 @@ mod reporter;
 mod roles;
 mod round_tasks;
 mod save_schedule;
+mod scoring;
 mod shutdown;
 mod suites;
 mod teacher;
@@ -58,7 +60,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::events::{RunEvent, RunSummary, TeacherKl};
 use self::{
     end_record::EndRecord,
-    event_loop::{Channels, EventLoop, LocalProcesses, TaskResult},
+    event_loop::{Channels, EventLoop, Scaling, TaskResult},
     launch::Launcher,
     overwritten::OverwrittenRun,
     shutdown::{GrpcTask, Shutdown},
@@ -111,10 +113,7 @@ pub(crate) fn drive(
             status,
             events,
             results,
-            processes: LocalProcesses {
-                launcher,
-                supervisor: supervisor.clone(),
-            },
+            scaling: Scaling::new(launcher, supervisor.clone()),
         };
         let event_loop = EventLoop::new(prepared, &folder, resumed, channels, started);
         let mut event_loop = event_loop.await.inspect_err(failed)?;

@@ -14,7 +14,7 @@ impl EventLoop {
         if self.config.stage(step).is_supervised() {
             return None;
         }
-        self.advantage_function.clone()
+        self.scoring.advantage_function.clone()
     }
 
     /// The result arrives as [`TaskResult::Advantages`].
@@ -28,19 +28,16 @@ impl EventLoop {
         // As during a ranking, the time counts as scoring, and the learner isn't taken to be stuck.
         self.pending.push_back(Event::RankingStarted);
         let prompts = self.prompts.for_groups(&groups);
-        let results = self.results.clone();
         let step = version.step + 1;
-        self.changes.advantage_input = Some(AdvantageInput {
+        self.reloader.advantage_input = Some(AdvantageInput {
             step,
             groups: groups.clone(),
             prompts: prompts.clone(),
         });
 
-        self.tasks.spawn(RoundId::train(step), async move {
-            let _ = results.send(match function.apply(step, groups, prompts).await {
-                Ok(groups) => TaskResult::Advantages(stream, version, groups),
-                Err(error) => TaskResult::Failed(error.into()),
-            });
+        self.spawn_task(RoundId::train(step), async move {
+            let applied = function.apply(step, groups, prompts).await;
+            applied.map(|groups| TaskResult::Advantages(stream, version, groups))
         });
     }
 

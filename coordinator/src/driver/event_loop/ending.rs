@@ -90,7 +90,7 @@ impl EventLoop {
     fn standstill(&self) -> Option<Standstill> {
         if self.scheduler.is_paused() {
             Some(Standstill::Pause)
-        } else if self.failures.is_down() {
+        } else if self.scoring.failures.is_down() {
             Some(Standstill::RewardOutage)
         } else if self.scheduler.awaits_connection() {
             Some(Standstill::MissingProcess)
@@ -119,8 +119,7 @@ impl EventLoop {
     ) -> Result<RunSummary, CoordinatorError> {
         // The shutdown may wait for checkpoints and uploads, during which a judge would still be paid.
         self.cancel_rounds_from(RoundId::eval(0));
-        // An operator who is waiting for a reload learns now that it won't happen.
-        self.changes.reload = None;
+        self.reloader.cancel();
 
         self.receive_last_adapter().await;
         self.reporter.report_end(reason.clone(), &self.scheduler);

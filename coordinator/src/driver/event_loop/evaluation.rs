@@ -64,7 +64,7 @@ impl EventLoop {
             prompts: self.prompts.for_groups(&done.groups),
             suites: self.prompts.dataset().suites().to_vec(),
             config: self.config.clone(),
-            tokenizer: self.tokenizer.clone(),
+            tokenizer: self.scoring.tokenizer.clone(),
             since: self.reporter.now(),
             record: OnceLock::new(),
             done,

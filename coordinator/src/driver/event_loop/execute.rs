@@ -52,7 +52,7 @@ impl EventLoop {
             Command::SendBatch(stream, version, groups) => self.train(stream, version, groups),
             Command::ReplayBatch(stream, version) => self.replay_batch(stream, version),
             Command::RestoreAdapter(stream, version) => self.restore_adapter(stream, version),
-            Command::Score(completion) => self.unscored.push(completion),
+            Command::Score(completion) => self.scoring.unscored.push(completion),
             Command::ScoreRound(completions) => self.start_scoring(completions),
             Command::StartEpisode(id) => self.play(id),
             Command::RespondToEpisode(completion) => {
@@ -157,7 +157,9 @@ impl EventLoop {
     /// Cancels the coordinator's own work on `first` and all later rounds. The scheduler cancels the workers'.
     pub(super) fn cancel_rounds_from(&mut self, first: RoundId) {
         self.tasks.cancel_from(first);
-        self.unscored.retain(|one| one.id().group.round() < first);
+        self.scoring
+            .unscored
+            .retain(|one| one.id().group.round() < first);
         if let Some(episodes) = &mut self.episodes {
             episodes.drop_calls_from(first);
         }
@@ -168,7 +170,7 @@ impl EventLoop {
         if let Some(episodes) = &mut self.episodes {
             episodes.begin_generation();
         }
-        self.failures.clear();
+        self.scoring.failures.clear();
         self.in_training = None;
         self.write(JournalWrite::Rollback(version));
         self.reporter.roll_back(version.step);

@@ -40,8 +40,8 @@ impl EventLoop {
         }
         let task = CallerEpisodes {
             caller,
-            scorer: self.scorer.clone(),
-            tokenizer: self.tokenizer.clone(),
+            scorer: self.scoring.scorer.clone(),
+            tokenizer: self.scoring.tokenizer.clone(),
             max_sequence_tokens: self.shared.spec.max_sequence_tokens,
             results: self.results.clone(),
         };

@@ -38,8 +38,31 @@ use crate::services::{ChangeRefusal, ChangeReply};
 
 type LoadError = Box<dyn Error + Send + Sync>;
 
+pub(super) struct Reloader {
+    /// This is `None` unless a reload is under way.
+    state: Option<Reload>,
+    watch: ProgramWatch,
+    /// This is the newest input since the run was last started.
+    pub(super) advantage_input: Option<AdvantageInput>,
+}
+
+impl Reloader {
+    pub(super) fn new(programs: &ProgramSnapshot) -> Self {
+        Self {
+            state: None,
+            watch: ProgramWatch::new(programs),
+            advantage_input: None,
+        }
+    }
+
+    /// An operator who is waiting for the reload learns that it won't happen.
+    pub(super) fn cancel(&mut self) {
+        self.state = None;
+    }
+}
+
 /// How far a reload has come.
-pub(super) enum Reload {
+enum Reload {
     Loading(StopCause, ChangeReply),
     AwaitingStep(Box<LoadedPrograms>),
     AwaitingOldResults,
@@ -86,7 +109,7 @@ impl EventLoop {
         }
         self.reporter
             .announce(format!("reload ordered by {operator}"));
-        self.changes.reload = Some(Reload::Loading(operator, reply));
+        self.reloader.state = Some(Reload::Loading(operator, reply));
 
         let config = self.config.clone();
         let source = self.settings.choices.source.clone();
@@ -120,7 +143,7 @@ impl EventLoop {
         if is_sweep_member(Path::new(&self.shared.spec.run_dir)) {
             return Err(ChangeRefusal::SweepMember);
         }
-        if self.changes.reload.is_some() {
+        if self.reloader.state.is_some() {
             return Err(ChangeRefusal::Reloading);
         }
         Ok(())
@@ -131,14 +154,14 @@ impl EventLoop {
         snapshot: ProgramSnapshot,
     ) -> impl Future<Output = Result<Box<LoadedPrograms>, LoadError>> + use<> {
         let config = self.config.clone();
-        let scorer = self.scorer.clone();
-        let tokenizer = self.tokenizer.clone();
-        let mut controls = self.controls.clone();
+        let scorer = self.scoring.scorer.clone();
+        let tokenizer = self.scoring.tokenizer.clone();
+        let mut controls = self.scoring.controls.clone();
         let journal = self.shared.journal.clone();
         let run_dir = Path::new(&self.shared.spec.run_dir);
         let logs = run_dir.join(LOGS);
         let advantage_log = RunFolder::log_in(run_dir, "advantage");
-        let advantage_input = self.changes.advantage_input.clone();
+        let advantage_input = self.reloader.advantage_input.clone();
 
         let prompt = self.prompts.dataset().train().next();
         let round = RoundId::train(self.scheduler.steps_done() + 1);
@@ -172,9 +195,9 @@ impl EventLoop {
     }
 
     pub(super) fn continue_reload(&mut self, progress: ReloadProgress) {
-        match (progress, self.changes.reload.take()) {
+        match (progress, self.reloader.state.take()) {
             (ReloadProgress::Read(read), reload) => {
-                self.changes.reload = reload;
+                self.reloader.state = reload;
                 match read {
                     Ok(snapshot) => {
                         let loading = self.load_programs(*snapshot);
@@ -219,7 +242,7 @@ impl EventLoop {
 
         let step = self.scheduler.step_counts().committed;
         let message = self.describe_reload(&programs, step);
-        self.changes.reload = Some(Reload::AwaitingStep(programs));
+        self.reloader.state = Some(Reload::AwaitingStep(programs));
         self.scheduler.hold();
         self.handle(Event::Tick);
         // The run may end before the switch, and a resume can't tell that a program's service has changed.
@@ -230,7 +253,7 @@ impl EventLoop {
 
     fn describe_reload(&self, programs: &LoadedPrograms, step: u64) -> String {
         let identity = &programs.snapshot.identity;
-        let files = identity.changed_since(&self.scoring_inputs.programs);
+        let files = identity.changed_since(&self.scoring.inputs.programs);
         if files.is_empty() {
             return format!(
                 "reloaded after step {step}. No code that the run uses has changed, so earlier \
@@ -244,10 +267,10 @@ impl EventLoop {
         let is_due = |reload: &mut Reload| {
             matches!(reload, Reload::AwaitingStep(_)) && self.scheduler.is_at_rest()
         };
-        let Some(Reload::AwaitingStep(programs)) = self.changes.reload.take_if(is_due) else {
+        let Some(Reload::AwaitingStep(programs)) = self.reloader.state.take_if(is_due) else {
             return;
         };
-        self.changes.reload = Some(Reload::AwaitingOldResults);
+        self.reloader.state = Some(Reload::AwaitingOldResults);
 
         let step = self.scheduler.steps_done();
         // The step that has just ended is shown before the reload.
@@ -263,7 +286,7 @@ impl EventLoop {
         let old_tasks = self.tasks.cancel_all();
         let journal = self.shared.journal.clone();
         let settings = self.settings.clone();
-        let inputs = self.scoring_inputs.clone();
+        let inputs = self.scoring.inputs.clone();
         let results = self.results.clone();
         threads::spawn(async move {
             old_tasks.await;
@@ -277,7 +300,7 @@ impl EventLoop {
 
     /// Makes the writes of a resume. The digests come last, so that a crash doesn't hide the change.
     fn record_reload(&mut self, programs: &LoadedPrograms, step: u64) {
-        let (identity, earlier) = (&programs.snapshot.identity, &self.scoring_inputs.programs);
+        let (identity, earlier) = (&programs.snapshot.identity, &self.scoring.inputs.programs);
         let is_edited = !identity.changed_since(earlier).is_empty();
         if identity.has_other_eval_program(earlier, &self.config) {
             self.supersede_evaluations(programs.former_best_steps.clone());
@@ -320,22 +343,22 @@ impl EventLoop {
 
     /// The old processes end when their last task has.
     fn use_programs(&mut self, programs: LoadedPrograms) {
-        self.program_watch = ProgramWatch::new(&programs.snapshot);
-        self.scoring_inputs.programs = programs.snapshot.identity;
-        self.advantage_function = programs.advantage_function;
+        self.reloader.watch = ProgramWatch::new(&programs.snapshot);
+        self.scoring.inputs.programs = programs.snapshot.identity;
+        self.scoring.advantage_function = programs.advantage_function;
         self.reporter.set_scorer(programs.scorer.clone());
-        self.scorer = programs.scorer;
+        self.scoring.scorer = programs.scorer;
         if let (Some(episodes), Some(environment)) = (&mut self.episodes, programs.environment) {
             episodes.set_environment(environment);
         }
 
         self.follow_scorer();
-        self.controls = programs.controls;
+        self.scoring.controls = programs.controls;
     }
 
     /// Looks for edited programs in the background.
     pub(super) fn watch_programs(&mut self, step: u64) {
-        let watch = self.program_watch.clone();
+        let watch = self.reloader.watch.clone();
         let results = self.results.clone();
         self.tasks.spawn(RoundId::train(step), async move {
             for warning in watch.take_warnings().await {
@@ -346,7 +369,7 @@ impl EventLoop {
 
     pub(super) fn report_edited_program(&mut self, warning: String) {
         // The operator has already done what the warning advises.
-        if self.changes.reload.is_none() {
+        if self.reloader.state.is_none() {
             self.reporter.warn(warning);
         }
     }

@@ -13,17 +13,12 @@ use crate::{
     supervise::{ExitKind, ProcessExit, Supervisor},
 };
 
-/// What starts and ends the local processes.
-pub(in crate::driver) struct LocalProcesses {
-    pub(in crate::driver) launcher: Launcher,
-    pub(in crate::driver) supervisor: Supervisor,
-}
-
-/// The orders that have no outcome yet.
-#[derive(Default)]
-pub(super) struct OpenOrders {
+/// What starts and ends the local processes, and the operators' orders that have no outcome yet.
+pub(in crate::driver) struct Scaling {
+    pub(super) launcher: Launcher,
+    supervisor: Supervisor,
     last_request: RequestId,
-    by_request: BTreeMap<RequestId, OpenOrder>,
+    orders: BTreeMap<RequestId, OpenOrder>,
 }
 
 struct OpenOrder {
@@ -32,31 +27,81 @@ struct OpenOrder {
     notes: Vec<String>,
 }
 
+impl Scaling {
+    pub(in crate::driver) fn new(launcher: Launcher, supervisor: Supervisor) -> Self {
+        Self {
+            launcher,
+            supervisor,
+            last_request: 0,
+            orders: BTreeMap::new(),
+        }
+    }
+
+    fn open_order(&mut self, replies: ReplySender, notes: Vec<String>) -> RequestId {
+        self.last_request += 1;
+        self.orders
+            .insert(self.last_request, OpenOrder { replies, notes });
+        self.last_request
+    }
+
+    fn close_order(&mut self, request: RequestId, outcome: Result<String, ScalingError>) {
+        let Some(OpenOrder { replies, notes }) = self.orders.remove(&request) else {
+            return;
+        };
+        match outcome {
+            Ok(text) => {
+                replies.send(text);
+                for note in notes {
+                    replies.send(format!("note: {note}"));
+                }
+                replies.finish();
+            }
+            Err(error) => replies.fail(&error),
+        }
+    }
+
+    /// Returns an event for the scheduler if the worker can't be started.
+    fn start_worker(
+        &mut self,
+        id: &str,
+        device: DeviceName,
+        workers_on_device: usize,
+    ) -> Option<ScalingEvent> {
+        match self.launcher.worker(id, device) {
+            Ok(mut process) => {
+                let option = format!("--workers-on-device={workers_on_device}");
+                process.args.push(option);
+                self.supervisor.start(process);
+                None
+            }
+            Err(error) => {
+                let name = id.to_owned();
+                let cause = error.to_string();
+                Some(ScalingEvent::ProcessEnded { name, cause })
+            }
+        }
+    }
+}
+
 impl EventLoop {
     pub(super) fn change_workers(&mut self, order: ScalingOrder) {
-        self.orders.last_request += 1;
-        let request = self.orders.last_request;
         let operator = StopCause::Operator(order.address);
-
-        let mut notes = Vec::new();
         let event = match order.change {
             WorkerChange::Scale(devices) => {
                 let text = format!("scale to {devices} ordered by {operator}");
                 self.reporter.announce(text);
-                notes = self.notes_on_scaling();
-                let launcher = &self.processes.launcher;
+                let notes = self.notes_on_scaling();
+                let request = self.scaling.open_order(order.replies, notes);
+                let launcher = &self.scaling.launcher;
                 ScalingEvent::Scale(request, devices.map(|one| launcher.with_backend(one)))
             }
             WorkerChange::Drain(id) => {
                 let text = format!("drain of {id} ordered by {operator}");
                 self.reporter.announce(text);
+                let request = self.scaling.open_order(order.replies, Vec::new());
                 ScalingEvent::Drain(request, id)
             }
         };
-
-        let replies = order.replies;
-        let open = OpenOrder { replies, notes };
-        self.orders.by_request.insert(request, open);
         self.handle(Event::Scaling(event));
     }
 
@@ -76,35 +121,24 @@ impl EventLoop {
                 id,
                 device,
                 workers_on_device,
-            } => self.start_worker(&id, device, workers_on_device),
-            ScalingCommand::EndProcess(id) => self.processes.supervisor.expect_end_of(&id),
+            } => {
+                if let Some(ended) = self.scaling.start_worker(&id, device, workers_on_device) {
+                    self.pending.push_back(Event::Scaling(ended));
+                }
+            }
+            ScalingCommand::EndProcess(id) => self.scaling.supervisor.expect_end_of(&id),
             ScalingCommand::Dismiss(stream) => self.roles.dismiss(stream),
             ScalingCommand::Progress(request, text) => {
-                if let Some(order) = self.orders.by_request.get(&request) {
+                if let Some(order) = self.scaling.orders.get(&request) {
                     order.replies.send(text.clone());
                 }
                 self.reporter.announce(text);
             }
-            ScalingCommand::Outcome(request, outcome) => self.close_order(request, outcome),
+            ScalingCommand::Outcome(request, outcome) => self.report_outcome(request, outcome),
         }
     }
 
-    fn start_worker(&mut self, id: &str, device: DeviceName, workers_on_device: usize) {
-        match self.processes.launcher.worker(id, device) {
-            Ok(mut process) => {
-                let option = format!("--workers-on-device={workers_on_device}");
-                process.args.push(option);
-                self.processes.supervisor.start(process);
-            }
-            Err(error) => {
-                let (name, cause) = (id.to_owned(), error.to_string());
-                let ended = ScalingEvent::ProcessEnded { name, cause };
-                self.pending.push_back(Event::Scaling(ended));
-            }
-        }
-    }
-
-    fn close_order(&mut self, request: RequestId, outcome: Result<String, ScalingError>) {
+    fn report_outcome(&mut self, request: RequestId, outcome: Result<String, ScalingError>) {
         match &outcome {
             Ok(text) => self.reporter.announce(text.clone()),
             Err(error @ (ScalingError::NotReady { .. } | ScalingError::Disconnected { .. })) => {
@@ -114,20 +148,7 @@ impl EventLoop {
         }
         // An operator who looks at the status next must find the outcome there.
         self.reporter.report_now(&self.scheduler);
-
-        let Some(OpenOrder { replies, notes }) = self.orders.by_request.remove(&request) else {
-            return;
-        };
-        match outcome {
-            Ok(text) => {
-                replies.send(text);
-                for note in notes {
-                    replies.send(format!("note: {note}"));
-                }
-                replies.finish();
-            }
-            Err(error) => replies.fail(&error),
-        }
+        self.scaling.close_order(request, outcome);
     }
 
     pub(super) fn process_exited(&mut self, exit: ProcessExit) {

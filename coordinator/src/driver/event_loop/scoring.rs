@@ -1,4 +1,4 @@
-//! Has completions scored, and executes the decisions of [`FailureTracker`] on missing scores.
+//! Has completions scored, and executes the decisions of the failure tracker on missing scores.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,18 +9,18 @@ use std::{
 
 use futures::future::OptionFuture;
 use tina_base::{Purpose, RoundId};
-use tina_config::ENVIRONMENT_REWARD;
+use tina_config::{ENVIRONMENT_REWARD, RunConfig};
 use tina_results::Completion;
 use tina_reward::RequestScope;
 use tina_run::journal::{JournalError, JournalReader, PromptRow};
 use tina_scheduler::Event;
 use tina_scoring::{
     PromptedCompletion, ScoringError,
-    failures::{Action, Cause, Failure, FailureTracker, RetryPolicy},
+    failures::{Action, Cause, Failure, RetryPolicy},
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{EventLoop, TaskResult};
+use super::EventLoop;
 use crate::StopRequests;
 
 /// Why a run can't begin to score.
@@ -62,6 +62,11 @@ impl StoredRound {
     }
 }
 
+fn has_rewards_of(config: &RunConfig, completion: &Completion) -> bool {
+    let names = config.reward.iter().map(|reward| &*reward.name);
+    names.eq(completion.rewards.iter().map(|value| &*value.name))
+}
+
 impl EventLoop {
     /// This must precede the scheduler's first event. A reward's imports may take minutes, so a second
     /// request to stop ends the wait, and so does the run's time limit.
@@ -86,11 +91,11 @@ impl EventLoop {
 
     /// Loads the Python rewards, and recalls which rewards have worked before a resume.
     async fn load_rewards(&mut self) -> Result<(), LoadError> {
-        self.scorer.load_functions().await?;
+        self.scoring.scorer.load_functions().await?;
         self.follow_scorer();
 
         let is_retried = |policy: &RetryPolicy| *policy != RetryPolicy::Never;
-        if self.failures.policies().iter().any(is_retried) {
+        if self.scoring.failures.policies().iter().any(is_retried) {
             let steps = self.scheduler.steps_done();
             let journal = &self.shared.journal;
             let stored = journal.read(move |reader| StoredRound::read_newest(reader, steps));
@@ -105,7 +110,7 @@ impl EventLoop {
                 .journal
                 .read(move |reader| reader.steps(steps.saturating_sub(1)));
             if newest.await?.last().is_none_or(|step| step.precedes_change) {
-                self.controls.mark_outdated();
+                self.scoring.controls.mark_outdated();
             }
         }
         Ok(())
@@ -113,25 +118,13 @@ impl EventLoop {
 
     /// Adapts to what the loaded rewards need. A function may take one completion, or a whole step.
     pub(super) fn follow_scorer(&mut self) {
-        if self.config.scores_whole_steps() || self.scorer.scores_whole_steps() {
+        if self.config.scores_whole_steps() || self.scoring.scorer.scores_whole_steps() {
             self.scheduler.set_scoring_scope(RequestScope::Step);
         } else {
             self.scheduler.set_scoring_scope(RequestScope::Completion);
         }
 
-        let policies = if self.config.has_environment() {
-            vec![RetryPolicy::Episodes]
-        } else {
-            self.scorer.retry_policies()
-        };
-        let max_outage = Duration::from_secs_f64(self.config.run.max_reward_outage_s);
-        let mut failures = FailureTracker::new(policies, max_outage);
-        for reward in 0..failures.policies().len() {
-            if self.failures.is_working(reward) {
-                failures.mark_working(reward);
-            }
-        }
-        self.failures = failures;
+        self.scoring.renew_failures(&self.config);
     }
 
     fn recall_scores(&mut self, stored: StoredRound) {
@@ -142,15 +135,10 @@ impl EventLoop {
         let mut scored = Vec::new();
         for completion in stored.completions {
             // A fork may have other rewards than its parent.
-            if !self.config.has_environment() && !self.has_current_rewards(&completion) {
+            if !self.config.has_environment() && !has_rewards_of(&self.config, &completion) {
                 continue;
             }
-            for (reward, value) in completion.rewards.iter().enumerate() {
-                if value.value.is_some() {
-                    self.failures.mark_working(reward);
-                    self.scorer.mark_working(reward);
-                }
-            }
+            self.scoring.mark_working(&completion);
 
             // The journal lacks the dataset's rows, and a fork may have another dataset.
             let group = completion.id().group;
@@ -164,28 +152,23 @@ impl EventLoop {
         }
 
         if let Some(episodes) = &self.episodes
-            && self.failures.is_working(0)
+            && self.scoring.failures.is_working(0)
         {
             episodes.mark_working();
         }
-        self.controls.offer(self.failures.policies(), &scored);
-    }
-
-    fn has_current_rewards(&self, completion: &Completion) -> bool {
-        let names = self.config.reward.iter().map(|reward| &*reward.name);
-        names.eq(completion.rewards.iter().map(|value| &*value.name))
+        self.scoring.offer_controls(&scored);
     }
 
     /// Starts to score the completions that have arrived, and retries missing scores.
     pub(super) fn score(&mut self) {
-        let arrived = take(&mut self.unscored);
+        let arrived = take(&mut self.scoring.unscored);
         self.start_scoring(arrived);
 
         let progress = |round| self.scheduler.round_progress(round);
-        self.failures.advance(self.reporter.now(), progress);
+        self.scoring.failures.advance(self.reporter.now(), progress);
         self.execute_failure_actions();
         // The current step can't be finished, so a request to stop after it would be ignored.
-        if self.failures.is_down()
+        if self.scoring.failures.is_down()
             && let Some(cause) = self.scheduler.stop_cause()
         {
             self.interrupt(cause);
@@ -201,15 +184,8 @@ impl EventLoop {
         }
 
         for (round, unscored) in by_round {
-            let scorer = self.scorer.clone();
-            let results = self.results.clone();
-            let tokenizer = self.tokenizer.clone();
-            self.tasks.spawn(round, async move {
-                let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
-                if let Err(error) = scorer.score(tokenizer, unscored, done).await {
-                    let _ = results.send(TaskResult::Failed(error.into()));
-                }
-            });
+            let task = self.scoring.score(unscored, self.results.clone());
+            self.tasks.spawn(round, task);
         }
     }
 
@@ -224,17 +200,22 @@ impl EventLoop {
                 continue;
             };
             let prompted = self.with_prompts(same_round);
-            self.controls.offer(self.failures.policies(), &prompted);
-            self.failures
+            self.scoring.offer_controls(&prompted);
+            self.scoring
+                .failures
                 .scored(self.reporter.now(), same_round, progress);
         }
         self.execute_failure_actions();
     }
 
-    pub(super) fn probed(&mut self, round: RoundId, result: Result<(), Failure>) {
+    pub(super) fn health_checked(&mut self, round: RoundId, result: Result<(), Failure>) {
         if let Some(progress) = self.scheduler.round_progress(round) {
-            self.failures
-                .probed(self.reporter.now(), round, progress.total, result);
+            self.scoring.failures.health_checked(
+                self.reporter.now(),
+                round,
+                progress.total,
+                result,
+            );
             self.execute_failure_actions();
         }
     }
@@ -251,15 +232,17 @@ impl EventLoop {
         // An error that a pause may have caused mustn't use up the reward's only report.
         if !self.stalls.failed_rewards.is_empty() && !self.has_just_stalled() {
             for reward in std::mem::take(&mut self.stalls.failed_rewards) {
-                self.failures.report_next_error(reward);
+                self.scoring.failures.report_next_error(reward);
             }
         }
 
-        for action in self.failures.take_actions() {
+        for action in self.scoring.failures.take_actions() {
             match action {
                 Action::Release(completion) => self.release(completion),
                 Action::Retry(completions, rewards) => self.retry(&completions, rewards),
-                Action::Probe(round, rewards) => self.probe(round, rewards),
+                Action::CheckHealth(round, rewards) => {
+                    self.spawn_task(round, self.scoring.check_health(round, rewards));
+                }
                 Action::ReportFirstError(failure) => self.report_first_error(&failure),
                 Action::ReportOutage(failure) => self.report_outage(&failure),
                 Action::ReportRecovery => {
@@ -307,28 +290,7 @@ impl EventLoop {
             return;
         };
         let held = self.with_prompts(completions);
-        let scorer = self.scorer.clone();
-        let results = self.results.clone();
-        let tokenizer = self.tokenizer.clone();
-        self.tasks.spawn(round, async move {
-            let _ = results.send(match scorer.retry(tokenizer, held, &rewards).await {
-                Ok(scored) => TaskResult::Scored(scored, Duration::ZERO),
-                Err(error) => TaskResult::Failed(error.into()),
-            });
-        });
-    }
-
-    fn probe(&mut self, round: RoundId, rewards: BTreeSet<usize>) {
-        let controls = self.controls.clone();
-        let scorer = self.scorer.clone();
-        let results = self.results.clone();
-        let tokenizer = self.tokenizer.clone();
-        self.tasks.spawn(round, async move {
-            let _ = results.send(match scorer.probe(tokenizer, &controls, &rewards).await {
-                Ok(result) => TaskResult::Probed(round, result),
-                Err(error) => TaskResult::Failed(error.into()),
-            });
-        });
+        self.spawn_task(round, self.scoring.retry(held, rewards));
     }
 
     fn report_first_error(&mut self, failure: &Failure) {
@@ -371,7 +333,8 @@ impl EventLoop {
             "for {} s (run.max_reward_outage_s)",
             self.config.run.max_reward_outage_s
         );
-        let fix = if self.scorer.retry_policies().get(failure.reward) == Some(&RetryPolicy::PerStep)
+        let fix = if self.scoring.scorer.retry_policies().get(failure.reward)
+            == Some(&RetryPolicy::PerStep)
         {
             "It gets whole steps, so one crash or timeout costs all their scores. Fix it, or set its per = \"completion\""
         } else {
@@ -413,7 +376,7 @@ impl EventLoop {
     fn end_of_log(&self, failure: &Failure) -> String {
         let end = match &self.episodes {
             Some(episodes) => episodes.end_of_log(),
-            None => self.scorer.end_of_log(failure.reward),
+            None => self.scoring.scorer.end_of_log(failure.reward),
         };
         end.unwrap_or_default()
     }

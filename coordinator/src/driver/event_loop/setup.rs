@@ -20,8 +20,7 @@ use tina_run::{
 use tina_run_store::{StoreUploader, UploadTask};
 use tina_scheduler::{Scheduler, StopPolicy};
 use tina_scoring::{
-    Controls, ProgramSnapshot, ProgramWatch, Scorer, advantage::AdvantageFunction,
-    failures::FailureTracker,
+    Controls, ProgramSnapshot, Scorer, advantage::AdvantageFunction, failures::FailureTracker,
 };
 use tina_trackers::{TrackerTasks, Trackers};
 use tokio::{
@@ -29,13 +28,13 @@ use tokio::{
     time::Instant,
 };
 
-use super::{EventLoop, LocalProcesses, TaskResult, scaling::OpenOrders, update::LiveChanges};
+use super::{EventLoop, Scaling, TaskResult, reload::Reloader, update::LiveChanges};
 use crate::{
     CoordinatorError, RunEvent,
     driver::{
         Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, launch,
         notes_to, plan, policies::Policies, prompts::Prompts, provenance, reporter::Reporter,
-        roles::Roles, round_tasks::RoundTasks, suites,
+        roles::Roles, round_tasks::RoundTasks, scoring::Scoring, suites,
     },
     services::Shared,
 };
@@ -46,7 +45,7 @@ pub(in crate::driver) struct Channels {
     pub(in crate::driver) status: watch::Sender<Arc<v1::RunStatus>>,
     pub(in crate::driver) events: UnboundedSender<RunEvent>,
     pub(in crate::driver) results: UnboundedSender<TaskResult>,
-    pub(in crate::driver) processes: LocalProcesses,
+    pub(in crate::driver) scaling: Scaling,
 }
 
 /// The parts of the event loop that depend on the run's mode.
@@ -240,8 +239,7 @@ impl EventLoop {
             changes: training.changes,
             pending: VecDeque::new(),
             roles: parts.roles,
-            processes: channels.processes,
-            orders: OpenOrders::default(),
+            scaling: channels.scaling,
             policies: parts.policies,
             initial_model_digest: training.initial_model_digest,
             frame: PromptFrame::new(&config, &text),
@@ -251,18 +249,20 @@ impl EventLoop {
             teacher_prompts: training.teacher_prompts,
             episodes,
             caller: training.caller,
-            scorer: scorer.clone(),
-            advantage_function: training.advantage_function,
+            scoring: Scoring {
+                scorer: scorer.clone(),
+                advantage_function: training.advantage_function,
+                inputs: training.scoring_inputs,
+                tokenizer: Arc::new(text.tokenizer),
+                failures: FailureTracker::default(),
+                controls: Controls::default(),
+                unscored: Vec::new(),
+            },
             exploration: training.exploration,
-            scoring_inputs: training.scoring_inputs,
-            program_watch: ProgramWatch::new(&programs),
-            failures: FailureTracker::default(),
-            controls: Controls::default(),
+            reloader: Reloader::new(&programs),
             stalls: Default::default(),
             in_training: None,
-            tokenizer: Arc::new(text.tokenizer),
             max_tokens_limit: u32::try_from(room).unwrap_or(u32::MAX),
-            unscored: Vec::new(),
             evaluation: None,
             uploader: training.uploader,
             tracker_tasks: training.tracker_tasks,

@@ -2,7 +2,6 @@
 
 use std::mem::take;
 
-use futures::future::try_join_all;
 use tina_base::{RoundId, Version};
 use tina_batch::{StepInputs, StepMessages};
 use tina_prepare::TeacherError;
@@ -14,7 +13,7 @@ use tina_run::{
 };
 use tina_scheduler::{Event, StepDone, StopPolicy, StreamId};
 
-use super::{EventLoop, TaskResult};
+use super::EventLoop;
 use crate::driver::provenance::prompt_hash;
 
 pub(super) struct StepBatch {
@@ -28,7 +27,7 @@ impl EventLoop {
     /// Sends the learner the groups of completions for step `version.step+1`. If LLM judges have to
     /// rank the completions first, the ranking runs in the background.
     pub(super) fn train(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
-        if self.scorer.must_rank(&groups) {
+        if self.scoring.scorer.must_rank(&groups) {
             self.start_ranking(stream, version, groups);
             return;
         }
@@ -39,7 +38,7 @@ impl EventLoop {
         }
     }
 
-    /// Lets the LLM judges rank the groups. The result arrives as [`TaskResult::Ranked`].
+    /// Lets the LLM judges rank the groups. The result arrives as `TaskResult::Ranked`.
     fn start_ranking(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
         self.pending.push_back(Event::RankingStarted);
         let mut with_prompts = Vec::with_capacity(groups.len());
@@ -49,28 +48,14 @@ impl EventLoop {
                 .and_then(|first| self.prompts.get(first.id().group));
             with_prompts.push((prompt, group));
         }
-        let scorer = self.scorer.clone();
-        let results = self.results.clone();
-        let tokenizer = self.tokenizer.clone();
-        self.tasks
-            .spawn(RoundId::train(version.step + 1), async move {
-                let rankings = with_prompts
-                    .into_iter()
-                    .map(|(prompt, group)| scorer.rank_group(&tokenizer, prompt, group));
-                let ranked = try_join_all(rankings).await;
-                let checked =
-                    ranked.and_then(|groups| scorer.check_rankings(&groups).map(|()| groups));
-                let _ = results.send(match checked {
-                    Ok(ranked) => TaskResult::Ranked(stream, version, ranked),
-                    Err(error) => TaskResult::Failed(error.into()),
-                });
-            });
+        let ranking = self.scoring.rank(stream, version, with_prompts);
+        self.spawn_task(RoundId::train(version.step + 1), ranking);
     }
 
     /// Computes the group-level rewards and writes them to the journal. The per-completion rewards
     /// are already journaled, so a resumed run gets the same result.
     pub(super) fn apply_group_rewards(&self, groups: Vec<Group>) -> Vec<Group> {
-        let (groups, finished) = self.scorer.finish_round(groups);
+        let (groups, finished) = self.scoring.scorer.finish_round(groups);
         if !finished.is_empty() {
             self.write(JournalWrite::Rewards(finished));
         }
@@ -120,7 +105,7 @@ impl EventLoop {
             sft_schedule: &self.sft_schedule,
             teacher_prompts: self.teacher_prompts.as_ref(),
             exploration: &self.exploration,
-            scoring: &self.scoring_inputs,
+            scoring: &self.scoring.inputs,
             probe_tokens: &self.shared.spec.probe_tokens,
         }
     }
@@ -173,7 +158,10 @@ impl EventLoop {
             .add_step(&self.config, step, &batch.record, &done.groups);
         self.write(JournalWrite::Update(step, batch.record));
 
-        let (replaced, finished) = self.scorer.finish_replaced(take(&mut done.replaced));
+        let (replaced, finished) = self
+            .scoring
+            .scorer
+            .finish_replaced(take(&mut done.replaced));
         done.replaced = replaced;
         done.record.max_tokens_limit = self.max_tokens_limit;
         let event = self.step_event(&done, &prompts);

@@ -17,10 +17,7 @@ use tina_run::{
 use tina_scheduler::{Event, StopPolicy};
 use tokio::task::JoinHandle;
 
-use super::{
-    EventLoop, TaskResult,
-    reload::{AdvantageInput, Reload},
-};
+use super::{EventLoop, TaskResult};
 use crate::{
     driver::plan,
     services::{Change, ChangeOrder, ChangeRefusal, ChangeReply},
@@ -37,9 +34,6 @@ pub(super) struct LiveChanges {
     pub(super) is_updated: bool,
     /// This task stores the newest change.
     pub(super) saving: Option<JoinHandle<()>>,
-    pub(super) reload: Option<Reload>,
-    /// This is the newest input since the run was last started.
-    pub(super) advantage_input: Option<AdvantageInput>,
 }
 
 impl EventLoop {

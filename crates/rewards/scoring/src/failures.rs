@@ -3,10 +3,10 @@
 //!
 //! 1. A completion that lacks a score is held, and not journaled, until the rest of its round (the
 //!    step or evaluation) is done.
-//! 2. The reward is probed with a *control*: a completion that it has scored before. While the probe
+//! 2. A health check scores a *control*: a completion that the reward has scored before. While the check
 //!    fails, the reward is down, and the round waits.
-//! 3. The held completions are scored again, and the reward is probed once more. Those that have failed
-//!    between two successful probes are released as unscored.
+//! 3. The held completions are scored again, and the reward is checked once more. Those that have failed
+//!    between two successful checks are released as unscored.
 //!
 //! A round also waits in two cases that no control can settle; see [`Cause`]. An outage that lasts too long ends the run before the step is trained.
 
@@ -21,9 +21,9 @@ use tina_results::{Completion, RoundProgress};
 
 const MIN_PAUSE: Duration = Duration::from_millis(250);
 const MAX_PAUSE: Duration = Duration::from_secs(15);
-/// Shorter outages aren't reported, because an unreliable reward fails a probe now and then.
+/// Shorter outages aren't reported, because an unreliable reward fails a check now and then.
 const QUIET_OUTAGE: Duration = Duration::from_secs(1);
-/// A completion may itself crash the reward's service, so the probe after it never succeeds. It is
+/// A completion may itself crash the reward's service, so the check after it never succeeds. It is
 /// released after this many retries.
 const MAX_RETRIES: u32 = 3;
 /// Fewer errors in a row may be single completions that each run into a long timeout.
@@ -86,8 +86,8 @@ pub enum Action {
     /// Compute the missing scores of these rewards, and pass the completions to
     /// [`FailureTracker::scored`] together.
     Retry(Vec<Arc<Completion>>, BTreeSet<usize>),
-    /// Score the controls of these rewards, and pass the result to [`FailureTracker::probed`].
-    Probe(RoundId, BTreeSet<usize>),
+    /// Score the controls of these rewards, and pass the result to [`FailureTracker::health_checked`].
+    CheckHealth(RoundId, BTreeSet<usize>),
     ReportFirstError(Failure),
     ReportOutage(Failure),
     ReportRecovery,
@@ -124,10 +124,10 @@ impl HeldCompletion {
 struct HeldRound {
     held: BTreeMap<SampleId, HeldCompletion>,
     retries: BTreeMap<SampleId, u32>,
-    /// The completions that were retried after a successful probe, with no outage since.
+    /// The completions that were retried after a successful check, with no outage since.
     confirmed: BTreeSet<SampleId>,
-    is_probing: bool,
-    next_probe: Duration,
+    is_checking: bool,
+    next_check: Duration,
     down_since: Option<Duration>,
     /// The start and the length of the current series of errors, counted once sampling is over.
     error_streak: Option<(Duration, u32)>,
@@ -232,7 +232,7 @@ impl FailureTracker {
             }
 
             let round = self.rounds.entry(id.group.round()).or_default();
-            // A retry follows a successful probe, so its error is no sign of an outage.
+            // A retry follows a successful check, so its error is no sign of an outage.
             let error = if progress.is_sampled && !round.confirmed.contains(&id) {
                 held.errors().next()
             } else {
@@ -280,7 +280,7 @@ impl FailureTracker {
     }
 
     /// Extends a round's series of errors, or ends it if `error` is `None`. If every call hangs until
-    /// its timeout, a large round would otherwise take hours to reach its first probe.
+    /// its timeout, a large round would otherwise take hours to reach its first check.
     fn count_error(&mut self, now: Duration, id: RoundId, error: Option<Failure>) {
         let Some(round) = self.rounds.get_mut(&id) else {
             return;
@@ -299,20 +299,20 @@ impl FailureTracker {
         }
     }
 
-    /// Probes the rewards of each round that waits only for its held completions. `progress` returns
+    /// Checks the rewards of each round that waits only for its held completions. `progress` returns
     /// `None` for a round that is over.
     pub fn advance(&mut self, now: Duration, progress: impl Fn(RoundId) -> Option<RoundProgress>) {
         self.rounds.retain(|id, _| progress(*id).is_some());
         for (id, round) in &mut self.rounds {
             let remaining = progress(*id).map_or(0, |round| round.total - round.done);
             let is_ready = !round.held.is_empty() && round.held.len() >= remaining;
-            if !is_ready || round.is_probing || now < round.next_probe {
+            if !is_ready || round.is_checking || now < round.next_check {
                 continue;
             }
 
-            round.is_probing = true;
+            round.is_checking = true;
             let rewards = missing_rewards(round.held.values());
-            self.actions.push(Action::Probe(*id, rewards));
+            self.actions.push(Action::CheckHealth(*id, rewards));
         }
 
         let is_down = self.rounds.values().any(|one| one.down_since.is_some());
@@ -322,18 +322,18 @@ impl FailureTracker {
         }
     }
 
-    /// Takes the result of [`Action::Probe`]. `total` is the number of samples in the round.
-    pub fn probed(
+    /// Takes the result of [`Action::CheckHealth`]. `total` is the number of samples in the round.
+    pub fn health_checked(
         &mut self,
         now: Duration,
         id: RoundId,
         total: usize,
         result: Result<(), Failure>,
     ) {
-        let Some(round) = self.rounds.get_mut(&id).filter(|round| round.is_probing) else {
+        let Some(round) = self.rounds.get_mut(&id).filter(|round| round.is_checking) else {
             return;
         };
-        round.is_probing = false;
+        round.is_checking = false;
         if let Err(failure) = result
             && !self.ignores_control(now, id, total, &failure)
         {
@@ -438,14 +438,14 @@ impl FailureTracker {
         self.actions.push(Action::Retry(completions, rewards));
     }
 
-    /// Schedules the next probe of a round whose reward is down, or gives up.
+    /// Schedules the next check of a round whose reward is down, or gives up.
     fn wait(&mut self, now: Duration, id: RoundId, failure: Failure, cause: Cause) {
         let Some(round) = self.rounds.get_mut(&id) else {
             return;
         };
         let outage = now - *round.down_since.get_or_insert(now);
         round.confirmed.clear();
-        round.next_probe = now + (outage / 4).clamp(MIN_PAUSE, MAX_PAUSE);
+        round.next_check = now + (outage / 4).clamp(MIN_PAUSE, MAX_PAUSE);
 
         if cause == Cause::NeverScored {
             if outage >= self.max_outage.min(WAIT_FOR_BROKEN_REWARD) {

@@ -95,7 +95,7 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
         }
     }
 
-    fn probe(&mut self) {
+    fn check_health(&mut self) {
         let mut result = Ok(());
         if !self.tracker.has_episodes() && self.tracker.is_working(0) {
             let control = self.call(CONTROL);
@@ -104,7 +104,7 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
             }
         }
         self.tracker
-            .probed(self.now, self.round, SAMPLES as usize, result);
+            .health_checked(self.now, self.round, SAMPLES as usize, result);
     }
 
     fn run(&mut self) -> Outcome {
@@ -119,7 +119,7 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
                     Action::Retry(held, _) => {
                         self.score(held.iter().map(|one| one.id().index).collect());
                     }
-                    Action::Probe(..) => self.probe(),
+                    Action::CheckHealth(..) => self.check_health(),
                     Action::ReportFirstError(_) => self.reports.push("error"),
                     Action::ReportOutage(_) => self.reports.push("outage"),
                     Action::ReportRecovery => self.reports.push("recovery"),
@@ -312,7 +312,7 @@ fn a_reward_that_rejects_its_control_as_a_repetition_is_waited_for_only_once() {
 }
 
 #[test]
-fn many_completions_that_time_out_again_after_a_good_probe_are_no_outage() {
+fn many_completions_that_time_out_again_after_a_good_health_check_are_no_outage() {
     let reward = |_, index| {
         if index == CONTROL || index % 4 == 0 {
             Reply::Score

@@ -218,7 +218,7 @@ impl Scorer {
     }
 
     /// Scores the controls of `rewards` again. The inner error is that of a reward that is down.
-    pub async fn probe(
+    pub async fn check_health(
         &self,
         tokenizer: Arc<Tokenizer>,
         controls: &Controls,
