@@ -19,6 +19,7 @@ use tina_prepare::{
     initial_policy::{InitialAdapter, InitialPolicy, PassRates, are_inherited, are_outdated},
     settle_steps, sft_examples,
 };
+use tina_remote_store::SnapshotWriter;
 use tina_run::{
     ProgramIdentity,
     folder::{JOURNAL_FILE, RunFolder},
@@ -73,11 +74,7 @@ async fn train(
         caller,
         stop_after,
     } = options;
-    let folder = options.claim_folder()?;
-    let saver = tina_run_store::claim(&options.config, stored_run(&options), &folder).await?;
-    // Check that the port is available before the slow loading starts. Release the port again,
-    // because clients that connect would otherwise hang until loading finishes.
-    drop(Services::bind(&options.config.cluster).await?);
+    let (folder, saver) = claim(&options).await?;
 
     let note = &notes_to(&events);
     let earlier = options.earlier_start(&folder, note)?;
@@ -135,6 +132,18 @@ async fn train(
     summary.caveats.extend(inherited);
     summary.caveats.extend(fork_caveat);
     Ok(summary)
+}
+
+/// Claims the run's folder, and its place in `run.store`.
+async fn claim(
+    options: &StartOptions,
+) -> Result<(RunFolder, Option<SnapshotWriter>), CoordinatorError> {
+    let folder = options.claim_folder()?;
+    let saver = tina_run_store::claim(&options.config, stored_run(options), &folder).await?;
+    // Check that the port is available before the slow loading starts. Release the port again,
+    // because clients that connect would otherwise hang until loading finishes.
+    drop(Services::bind(&options.config.cluster).await?);
+    Ok((folder, saver))
 }
 
 /// Describes the examples that are left, and plans the steps on them. Returns a caveat if the run has
@@ -205,16 +214,7 @@ async fn filter_examples(
         return Ok(PassRates::default());
     };
     let run_dir = config.run_dir();
-
-    // The measurement may take hours, so what the run would only say afterwards is said first.
-    if options.resume
-        && let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))?
-    {
-        journal.check_resumable(&options.fingerprint(earlier, config), None)?;
-    }
-    for warning in inputs.record.template_warnings(config) {
-        let _ = events.send(RunEvent::Note(warning));
-    }
+    check_before_measuring(options, earlier, inputs, events)?;
 
     let adapter = InitialAdapter::find(config, &inputs.text.config, earlier.initial_adapter)?;
     let parent = options.fork.as_ref().map(|source| &*source.folder);
@@ -263,6 +263,25 @@ async fn filter_examples(
         inputs.config.cluster.listen = address.to_string();
     }
     Ok(measured)
+}
+
+/// The measurement may take hours, so what the run would only say afterwards is said first.
+fn check_before_measuring(
+    options: &StartOptions,
+    earlier: &EarlierStart,
+    inputs: &Inputs,
+    events: &mpsc::UnboundedSender<RunEvent>,
+) -> Result<(), CoordinatorError> {
+    let config = &inputs.config;
+    if options.resume
+        && let Some(journal) = JournalReader::open(&config.run_dir().join(JOURNAL_FILE))?
+    {
+        journal.check_resumable(&options.fingerprint(earlier, config), None)?;
+    }
+    for warning in inputs.record.template_warnings(config) {
+        let _ = events.send(RunEvent::Note(warning));
+    }
+    Ok(())
 }
 
 /// Lets the caller decide which rows each step trains on, also in a run that began with other rows.

@@ -134,7 +134,7 @@ impl SchedulerHarness {
                 match command {
                     Command::Score(mut completion) => {
                         completion.reward = f64::from(completion.id().index);
-                        completion.judged = true;
+                        completion.is_scored = true;
                         events.push(Event::Scored(completion.into()));
                     }
                     Command::Record(scored) => events.push(Event::Recorded(vec![scored])),

@@ -171,7 +171,7 @@ impl LearnerRun {
         let saved = SavedTrainer {
             adapter: checkpoint.adapter,
             lora: model.settings.train.lora.clone(),
-            optimiser: Some((checkpoint.updates, checkpoint.optimizer)),
+            optimizer: Some((checkpoint.updates, checkpoint.optimizer)),
         };
         let trainer = match Trainer::load(model.decoder.clone(), &saved, model.trainer_options()) {
             Ok(trainer) => trainer,

@@ -15,7 +15,7 @@ use tina_trainer::{
 
 use crate::{
     algorithm::{
-        schedule,
+        schedule::Schedule,
         teacher::{EndTokens, TeacherSettings},
     },
     error::LearnerError,
@@ -50,14 +50,8 @@ pub struct TrainSettings {
     pub last_step: u64,
     /// The number of steps between evaluations, or 0 if there are none during the run.
     pub eval_every: u64,
-    /// The number of steps before the learning-rate schedule of `[learner]` starts. They use the
-    /// SFT schedule.
-    pub schedule_start: u64,
-    /// The SFT learning rate. It decays linearly to `sft_min_lr_ratio` times this value.
-    pub sft_lr: f64,
-    pub sft_min_lr_ratio: f64,
-    /// The number of learning rate warm-up steps at the start of SFT.
-    pub sft_warmup_steps: u64,
+    /// The learning rates come from here, and not from `learner`, which misses a running job's updates.
+    pub(crate) schedule: Schedule,
     pub sft_gradient_filter: f32,
     /// The teacher for on-policy distillation, if the run has one.
     pub teacher: Option<TeacherSettings>,
@@ -167,12 +161,10 @@ impl Settings {
 impl TrainSettings {
     pub fn new(config: RunConfig, probe: Vec<u32>) -> Self {
         let max_tokens = config.max_tokens();
-        let sft_peak_lr = config.sft_lr();
-        let schedule_start = config.schedule_start();
+        let schedule = Schedule::new(&config);
         let stages = config.stage_schedule();
         let has_teacher = config.has_teacher();
         let has_reference_adapter = config.has_reference_adapter();
-        let sft_warmup_steps = config.sft_warmup_steps();
         let RunConfig {
             algorithm, learner, ..
         } = config;
@@ -196,11 +188,8 @@ impl TrainSettings {
             stages,
             last_step: config.run.steps,
             eval_every: config.eval.every,
-            schedule_start,
-            sft_lr: sft_peak_lr,
-            sft_warmup_steps,
+            schedule,
             sft_gradient_filter: config.sft.gradient_filter as f32,
-            sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
                 identity: TeacherIdentity::default(),
@@ -215,10 +204,7 @@ impl TrainSettings {
 
     /// Takes what `tina control update` can change from `updated`. None of it affects the loaded model.
     pub(crate) fn update(&mut self, updated: &Self) {
-        self.learner.lr = updated.learner.lr;
-        self.learner.warmup_steps = updated.learner.warmup_steps;
-        self.learner.schedule_steps = updated.learner.schedule_steps;
-        self.sft_lr = updated.sft_lr;
+        self.schedule.update(&updated.schedule);
         self.last_step = updated.last_step;
         self.eval_every = updated.eval_every;
     }
@@ -253,10 +239,7 @@ impl TrainSettings {
     /// Returns the optimizer's hyperparameters for the step that starts from `version`.
     pub(crate) fn optimizer(&self, version: u64) -> Optimizer {
         let learner = &self.learner;
-        let lr = match version.checked_sub(self.schedule_start) {
-            Some(step) => schedule::lr(learner, step),
-            None => self.sft_lr_at(version),
-        };
+        let lr = self.schedule.lr(version);
         match learner.optimizer {
             OptimizerName::AdamW => Optimizer::AdamW(AdamW {
                 lr,
@@ -273,13 +256,6 @@ impl TrainSettings {
                 max_grad_norm: learner.max_grad_norm,
             }),
         }
-    }
-
-    /// Returns the learning rate of an SFT step: a linear warm-up multiplied by a linear decay.
-    fn sft_lr_at(&self, step: u64) -> f64 {
-        let progress = step as f64 / (self.stages.sft_steps - 1).max(1) as f64;
-        let ramp = (step + 1) as f64 / (self.sft_warmup_steps + 1) as f64;
-        ramp.min(1.0) * self.sft_lr * (1.0 - (1.0 - self.sft_min_lr_ratio) * progress)
     }
 }
 
@@ -392,16 +368,6 @@ memory_mb = 5
             let error = Settings::from_spec(&spec).unwrap_err().to_string();
             assert!(error.contains(key), "{key} is not in: {error}");
         }
-    }
-
-    #[test]
-    fn the_sft_learning_rate_rises_during_its_ramp() {
-        let mut train = Settings::from_spec(&spec()).unwrap().train;
-        (train.stages.sft_steps, train.sft_warmup_steps) = (12, 3);
-        train.schedule_start = 12;
-        (train.sft_lr, train.sft_min_lr_ratio) = (1.0, 1.0);
-        let rates = [0, 1, 2, 3, 11].map(|version| train.optimizer(version).lr());
-        assert_eq!(rates, [0.25, 0.5, 0.75, 1.0, 1.0]);
     }
 
     #[test]

@@ -39,7 +39,7 @@ const MODEL: &str = "hf:HuggingFaceTB/SmolLM2-135M-Instruct";
 pub(crate) struct Args {
     /// The dataset, in any format that data.source accepts
     #[arg(value_name = "DATASET")]
-    problems: String,
+    dataset: String,
     /// Model to train: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file
     #[arg(long, value_name = "SOURCE", default_value = MODEL)]
     model: String,
@@ -144,7 +144,7 @@ fn repair_name(text: &str) -> Result<Repair, UnknownName> {
 impl Args {
     fn request(&self, teacher: Option<Arc<Teacher>>) -> Request {
         Request {
-            source: self.problems.clone(),
+            source: self.dataset.clone(),
             question: self.question.clone(),
             answer: self.answer.clone(),
             solution: self.solution.clone(),
@@ -165,7 +165,7 @@ impl Args {
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let source: Source = match &args.generator.generator {
         Some(_) => args.generator.generator_out.display().to_string().parse()?,
-        None => args.problems.parse()?,
+        None => args.dataset.parse()?,
     };
     let out = match &args.out {
         Some(out) => out.clone(),
@@ -182,10 +182,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let teacher = teacher::open(args)?.map(Arc::new);
     match &args.generator.generator {
         Some(url) => write_config(&synthetic::write(args, url)?, teacher, &out),
-        None if synthetic::tools_in(&args.problems).is_some() => Err(format!(
+        None if synthetic::tools_in(&args.dataset).is_some() => Err(format!(
             "{0} is a tool list without example requests. To generate some with a larger model: tina init {0} --generator URL \
              --generator-model NAME. If you have requests: tina init REQUESTS --tools {0}",
-            args.problems
+            args.dataset
         )
         .into()),
         None => write_config(args, teacher, &out),

@@ -85,10 +85,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let views: Vec<_> = with_groups
         .map(|(input, &group)| input.to_score(group, input.parse(format, reasoning)))
         .collect();
-    let mut judged = scorer.score_all(&views).await?;
-    check_for_broken_reward(&judged)?;
+    let mut scores = scorer.score_all(&views).await?;
+    check_for_broken_reward(&scores)?;
     let mut members = BTreeMap::<usize, Vec<_>>::new();
-    for ((group, input), rewards) in group_of.into_iter().zip(&completions).zip(&mut judged) {
+    for ((group, input), rewards) in group_of.into_iter().zip(&completions).zip(&mut scores) {
         members.entry(group).or_default().push((input, rewards));
     }
     for group in members.into_values() {
@@ -104,7 +104,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         scorer.rank(task, &replies, &mut rewards).await?;
         scorer.finish(&mut rewards);
     }
-    for rewards in &judged {
+    for rewards in &scores {
         crate::output::write(&format!("{}\n", reply(&scorer, rewards)))?;
     }
     Ok(())
@@ -291,7 +291,7 @@ fn reply(scorer: &Scorer, rewards: &[RewardValue]) -> Value {
     let mut reply = json!({
         "rewards": values,
         "reward": total.reward,
-        "judged": total.judged,
+        "judged": total.is_scored,
         "correct": scorer.outcome(rewards).has_correctness().then_some(total.correct),
     });
     for (name, value) in rewards.iter().flat_map(RewardValue::named_metrics) {

@@ -90,7 +90,8 @@ struct ShownCompletion {
     /// Each reward's explanation of its value, or of why it has none.
     reasons: BTreeMap<String, String>,
     metrics: BTreeMap<String, f64>,
-    judged: bool,
+    #[serde(rename = "judged")]
+    is_scored: bool,
     /// The teacher's first completion for the same example.
     #[serde(skip_serializing_if = "Option::is_none")]
     teacher_answer: Option<String>,
@@ -258,7 +259,7 @@ fn answers(trial: &Trial) -> Vec<ShownCompletion> {
                 rewards: rewards(&answer.completion),
                 reasons: reasons(&answer.completion),
                 metrics: metrics(&answer.completion),
-                judged: answer.completion.judged,
+                is_scored: answer.completion.is_scored,
                 teacher_answer: teacher::first_answer(trial, &example.prompt),
                 is_measured: trial.is_measured,
                 has_accuracy: trial.has_accuracy,
@@ -403,7 +404,7 @@ impl std::fmt::Display for ShownCompletion {
         let verdict = match (self.correct, self.truncated, self.readable) {
             _ if !self.is_measured => "student",
             (true, ..) => "correct",
-            _ if !self.judged => "unscored",
+            _ if !self.is_scored => "unscored",
             (_, true, _) => "truncated",
             (.., false) => "unparsable",
             _ if !self.has_accuracy => "scored",

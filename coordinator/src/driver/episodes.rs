@@ -294,7 +294,7 @@ impl Episodes {
         // The first error has been reported already.
         let mut rewards = completion.rewards.iter().filter(|reward| !reward.is_error);
         let reason = rewards.find_map(|reward| reward.reason.as_ref());
-        if !completion.judged
+        if !completion.is_scored
             && !self.reported_unscored
             && let Some(reason) = reason
         {
@@ -403,7 +403,7 @@ fn to_completion(
 
     completion.text = text;
     completion.worker = played.worker;
-    completion.judged = reward.is_some();
+    completion.is_scored = reward.is_some();
     completion.reward = reward.unwrap_or_default();
     let own = RewardValue {
         is_error: played.response.is_error,

@@ -62,7 +62,7 @@ impl NewestCompletions {
 /// The weighted sum is always 0 in pure distillation, so the reward that measures takes its place.
 fn shown_reward(completion: &Completion, config: &RunConfig) -> Option<f64> {
     if !config.is_pure_distillation() {
-        return completion.judged.then_some(completion.reward);
+        return completion.is_scored.then_some(completion.reward);
     }
     let measuring = config.eval_reward()?;
     let mut rewards = completion.rewards.iter();
@@ -130,7 +130,7 @@ mod tests {
             ..v1::Completion::default()
         };
         let mut completion = Completion::new(wire).unwrap();
-        completion.judged = true;
+        completion.is_scored = true;
         completion.rewards = vec![tina_results::RewardValue {
             name: "correct".into(),
             value: Some(1.0),

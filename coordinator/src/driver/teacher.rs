@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use tina_model::TextModel;
+use tina_model::{TextModel, end_tokens::TURN_ENDS};
+use tina_prepare::longest_training_sequence;
 use tina_proto::v1;
 use tina_run::{
     folder::{RunFolder, TEACHER_ADAPTER},
@@ -11,9 +12,6 @@ use tina_run::{
 };
 
 use super::PreparedRun;
-
-/// A chat model ends its turns with one of these. Its base model has the token, but may not stop at it.
-const TURN_ENDS: [&str; 4] = ["<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>"];
 
 pub(super) fn identity(
     prepared: &PreparedRun,
@@ -45,7 +43,7 @@ fn proof(prepared: &PreparedRun, resumed: &ResumeState) -> v1::TeacherProof {
     let longest_sequence = if config.has_environment() {
         config.environment.max_tokens
     } else {
-        prepared.data.longest_prompt() as u32 + config.max_tokens()
+        longest_training_sequence(config, &prepared.data) as u32
     };
     let rl_start = config.stage_schedule().rl_start_version();
     v1::TeacherProof {

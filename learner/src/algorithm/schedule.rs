@@ -1,36 +1,93 @@
-//! The learning rate schedule: linear warm-up, then cosine or linear decay to a minimum.
+//! The learning rate of each step. SFT has its own schedule, unless it shares that of RL.
 
 use std::f64::consts::PI;
 
-use tina_config::{Decay, LearnerSection};
+use tina_config::{Decay, RunConfig};
 
-/// Returns the learning rate for `step`. Steps are counted from 0, so step 0 turns policy version 0
-/// into version 1.
-///
-/// During warm-up the rate is `lr * (step + 1) / (warmup_steps + 1)`, so even the first step has a
-/// non-zero rate, or `lr * step / warmup_steps` with `warmup_from_zero`. The decay ends at step
-/// `schedule_steps`. If `schedule_steps` is 0, there is no decay.
-pub(crate) fn lr(config: &LearnerSection, step: u64) -> f64 {
-    // `Settings::from_spec` rejects a run without a learning rate.
-    let highest = config.lr.unwrap_or(0.0);
-    let warmup_steps = config.warmup_steps.unwrap_or(0);
-    let schedule_steps = config.schedule_steps.unwrap_or(0);
-    if step < warmup_steps {
-        let offset = u64::from(!config.warmup_from_zero);
-        return highest * (step + offset) as f64 / (warmup_steps + offset) as f64;
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Schedule {
+    pub(crate) peak_lr: f64,
+    pub(crate) warmup_steps: u64,
+    warmup_from_zero: bool,
+    /// The decay ends at this step. With 0 there is no decay.
+    pub(crate) schedule_steps: u64,
+    decay: Decay,
+    min_lr_ratio: f64,
+    sft: SftSchedule,
+}
+
+/// A linear warm-up multiplied by a linear decay.
+#[derive(Clone, Debug, PartialEq)]
+struct SftSchedule {
+    /// This is 0 if SFT shares the schedule of RL.
+    steps: u64,
+    peak_lr: f64,
+    warmup_steps: u64,
+    min_lr_ratio: f64,
+}
+
+impl Schedule {
+    pub(crate) fn new(config: &RunConfig) -> Self {
+        let learner = &config.learner;
+        Self {
+            // `Settings::from_spec` rejects a run without a learning rate.
+            peak_lr: learner.lr.unwrap_or(0.0),
+            warmup_steps: learner.warmup_steps.unwrap_or(0),
+            warmup_from_zero: learner.warmup_from_zero,
+            schedule_steps: learner.schedule_steps.unwrap_or(0),
+            decay: learner.decay,
+            min_lr_ratio: learner.min_lr_ratio,
+            sft: SftSchedule {
+                steps: config.schedule_start(),
+                peak_lr: config.sft_lr(),
+                warmup_steps: config.sft_warmup_steps(),
+                min_lr_ratio: config.sft.min_lr_ratio,
+            },
+        }
     }
-    if schedule_steps == 0 {
-        return highest;
+
+    /// Takes what `tina control update` can change from `updated`.
+    pub(crate) fn update(&mut self, updated: &Self) {
+        self.peak_lr = updated.peak_lr;
+        self.warmup_steps = updated.warmup_steps;
+        self.schedule_steps = updated.schedule_steps;
+        self.sft.peak_lr = updated.sft.peak_lr;
     }
-    let progress = match schedule_steps.saturating_sub(warmup_steps) {
-        0 => 1.0,
-        span => ((step - warmup_steps) as f64 / span as f64).min(1.0),
-    };
-    let remaining = match config.decay {
-        Decay::Cosine => 0.5 * (1.0 + (PI * progress).cos()),
-        Decay::Linear => 1.0 - progress,
-    };
-    highest * (config.min_lr_ratio + (1.0 - config.min_lr_ratio) * remaining)
+
+    /// Returns the learning rate of the step that starts from the policy version `version`.
+    ///
+    /// RL has a linear warm-up, and then a cosine or linear decay to a minimum. Even its first step
+    /// has a non-zero rate, unless `warmup_from_zero` is set.
+    pub(crate) fn lr(&self, version: u64) -> f64 {
+        let Some(step) = version.checked_sub(self.sft.steps) else {
+            return self.sft.lr(version);
+        };
+        if step < self.warmup_steps {
+            let offset = u64::from(!self.warmup_from_zero);
+            return self.peak_lr * (step + offset) as f64 / (self.warmup_steps + offset) as f64;
+        }
+        if self.schedule_steps == 0 {
+            return self.peak_lr;
+        }
+
+        let progress = match self.schedule_steps.saturating_sub(self.warmup_steps) {
+            0 => 1.0,
+            span => ((step - self.warmup_steps) as f64 / span as f64).min(1.0),
+        };
+        let remaining = match self.decay {
+            Decay::Cosine => 0.5 * (1.0 + (PI * progress).cos()),
+            Decay::Linear => 1.0 - progress,
+        };
+        self.peak_lr * (self.min_lr_ratio + (1.0 - self.min_lr_ratio) * remaining)
+    }
+}
+
+impl SftSchedule {
+    fn lr(&self, step: u64) -> f64 {
+        let progress = step as f64 / (self.steps - 1).max(1) as f64;
+        let ramp = (step + 1) as f64 / (self.warmup_steps + 1) as f64;
+        ramp.min(1.0) * self.peak_lr * (1.0 - (1.0 - self.min_lr_ratio) * progress)
+    }
 }
 
 #[cfg(test)]
@@ -43,15 +100,25 @@ mod tests {
     }
 
     /// Builds a schedule from its peak learning rate, warm-up steps and total steps.
-    fn schedule(highest: f64, warmup_steps: u64, schedule_steps: u64) -> impl Fn(u64) -> f64 {
-        let config = LearnerSection {
-            lr: Some(highest),
-            min_lr_ratio: 0.1,
-            warmup_steps: Some(warmup_steps),
-            schedule_steps: Some(schedule_steps),
-            ..testing::config().learner
-        };
-        move |step| lr(&config, step)
+    fn schedule(peak_lr: f64, warmup_steps: u64, schedule_steps: u64) -> impl Fn(u64) -> f64 {
+        let mut config = testing::config();
+        config.learner.lr = Some(peak_lr);
+        config.learner.min_lr_ratio = 0.1;
+        config.learner.warmup_steps = Some(warmup_steps);
+        config.learner.schedule_steps = Some(schedule_steps);
+        let schedule = Schedule::new(&config);
+        move |step| schedule.lr(step)
+    }
+
+    #[test]
+    fn the_sft_learning_rate_rises_during_its_ramp() {
+        let mut config = testing::config();
+        config.sft.steps = 12;
+        config.sft.warmup_steps = Some(3);
+        config.sft.lr = Some(1.0);
+        config.sft.min_lr_ratio = 1.0;
+        let rates = [0, 1, 2, 3, 11].map(|version| Schedule::new(&config).lr(version));
+        assert_eq!(rates, [0.25, 0.5, 0.75, 1.0, 1.0]);
     }
 
     #[test]
@@ -87,16 +154,14 @@ mod tests {
     /// The expected values are those of `get_linear_schedule_with_warmup(2, 6)` in `transformers`.
     #[test]
     fn linear_decay_with_a_warm_up_from_zero_is_that_of_transformers() {
-        let config = LearnerSection {
-            lr: Some(1.0),
-            decay: Decay::Linear,
-            min_lr_ratio: 0.0,
-            warmup_steps: Some(2),
-            warmup_from_zero: true,
-            schedule_steps: Some(6),
-            ..testing::config().learner
-        };
-        let rates = [0, 1, 2, 3, 4, 5, 6].map(|step| lr(&config, step));
+        let mut config = testing::config();
+        config.learner.lr = Some(1.0);
+        config.learner.decay = Decay::Linear;
+        config.learner.min_lr_ratio = 0.0;
+        config.learner.warmup_steps = Some(2);
+        config.learner.warmup_from_zero = true;
+        config.learner.schedule_steps = Some(6);
+        let rates = [0, 1, 2, 3, 4, 5, 6].map(|step| Schedule::new(&config).lr(step));
         assert_eq!(rates, [0.0, 0.5, 1.0, 0.75, 0.5, 0.25, 0.0]);
     }
 

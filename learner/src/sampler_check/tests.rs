@@ -48,7 +48,7 @@ fn is_refused(run: &mut LearnerRun, batch: &Batch) -> bool {
 fn fast_and_pipelined() -> TrainSettings {
     let mut settings = settings();
     settings.algorithm.max_staleness = 2;
-    settings.learner.lr = Some(0.2);
+    settings.schedule.peak_lr = 0.2;
     settings
 }
 

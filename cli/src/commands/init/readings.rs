@@ -35,7 +35,7 @@ pub(super) fn warning(args: &Args, doubt: &Unsure) -> String {
     };
     format!(
         "warning: {}: {}. The config has the first of these readings:{}",
-        args.problems,
+        args.dataset,
         doubt.problem,
         list(&again, &doubt.readings)
     )
@@ -55,7 +55,7 @@ pub(super) fn decide<T>(
         if !has_terminal() {
             return Err(format!(
                 "{}: {}. Choose a reading, or name other columns:{}",
-                args.problems,
+                args.dataset,
                 unsure.problem,
                 list(args, &unsure.readings)
             )
@@ -74,7 +74,7 @@ fn has_terminal() -> bool {
 fn ask(args: &Args, unsure: &Unsure) -> Result<usize, Failure> {
     eprintln!(
         "{}: {}.{}",
-        args.problems,
+        args.dataset,
         unsure.problem,
         list(args, &unsure.readings)
     );
@@ -137,7 +137,7 @@ fn command(args: &Args, request: &Request) -> String {
             args.out.as_ref().map(|out| out.display().to_string()),
         ),
     ]);
-    let mut command = format!("tina init {}", argument(&args.problems));
+    let mut command = format!("tina init {}", argument(&args.dataset));
     for (flag, value) in options {
         if let Some(value) = value {
             command += &format!(" {flag} {}", argument(&value));

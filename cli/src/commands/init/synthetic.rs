@@ -85,10 +85,10 @@ pub(super) fn tools_in(file: &str) -> Option<ToolList> {
 /// Generates the dataset, and returns the arguments for creating its config.
 pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
     let own = &args.generator;
-    let (task, tools) = match tools_in(&args.problems) {
+    let (task, tools) = match tools_in(&args.dataset) {
         Some(tools) => (
             GenerationTask::from_tools(tools),
-            Some(args.problems.clone()),
+            Some(args.dataset.clone()),
         ),
         None => (task_from_rows(args)?, args.tools.clone()),
     };
@@ -134,7 +134,7 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         return Err(stopped(&failure.to_string(), file).into());
     }
     Ok(Args {
-        problems: file.display().to_string(),
+        dataset: file.display().to_string(),
         tools,
         question,
         answer,
@@ -156,7 +156,7 @@ fn task_from_rows(args: &Args) -> Result<GenerationTask, Failure> {
     })?;
     let problems = found.examples()?;
     if problems.is_empty() {
-        let file = &args.problems;
+        let file = &args.dataset;
         return Err(format!("{file}: the file contains neither tools nor examples").into());
     }
     Ok(GenerationTask::from_examples(

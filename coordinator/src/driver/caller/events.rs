@@ -89,7 +89,7 @@ impl ScoredCompletion {
             tokens: completion.tokens().len(),
             truncated: completion.is_truncated(),
             rewards: completion.rewards.iter().map(|one| one.value).collect(),
-            reward: completion.judged.then_some(completion.reward),
+            reward: completion.is_scored.then_some(completion.reward),
         }
     }
 }

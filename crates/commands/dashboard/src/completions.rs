@@ -47,7 +47,8 @@ struct ShownSample {
     reward: f64,
     /// What the learner computed. Only the completions that an RL step was trained on have one.
     advantage: Option<f64>,
-    judged: bool,
+    #[serde(rename = "judged")]
+    is_scored: bool,
     correct: bool,
     /// The value of each reward function that applies to the example, by name. Null means that the
     /// function didn't score the completion.
@@ -84,7 +85,8 @@ pub(crate) struct ShownTokens {
     logprobs: Vec<f32>,
     /// For each token, the learner's log-prob minus the rollout worker's log-prob, in nats. Empty
     /// if all the log-probs are equal, or if the learner did not train on the completion.
-    apart: Vec<f32>,
+    #[serde(rename = "apart")]
+    logprob_mismatch: Vec<f32>,
     /// For each policy version that sampled part of the completion, the index of the first token
     /// that it sampled and the version's training step.
     versions: Vec<(u32, u64)>,
@@ -121,7 +123,7 @@ pub(crate) fn batch(
             let episode = episode.map(|(episode, reader)| reader.read(episode, one.tokens()));
             let shown = ShownSample {
                 episode: episode.transpose()?,
-                advantage: if one.judged {
+                advantage: if one.is_scored {
                     advantages.get(&one.id()).copied()
                 } else {
                     None
@@ -188,7 +190,7 @@ fn sample(
         unfinished_reasoning: scored.wire().episode.is_none() && reply.is_unfinished(),
         reward: scored.reward,
         advantage: None,
-        judged: scored.judged,
+        is_scored: scored.is_scored,
         correct: scored.correct,
         rewards: rewards.collect(),
         why: judged.as_ref().and_then(|judged| judged.outcome.reason()),
@@ -204,10 +206,10 @@ pub(crate) fn tokens(
 ) -> Result<Vec<ShownTokens>, DashboardError> {
     let numbers = group.number()..group.number().saturating_add(1);
     let own = run.reader.completions_of(group.round(), numbers)?;
-    let mut apart = run.reader.logprob_mismatch(group)?;
+    let mut mismatches = run.reader.logprob_mismatch(group)?;
     own.iter()
         .map(|one| {
-            let apart = apart.remove(&one.id().index).unwrap_or_default();
+            let mismatch = mismatches.remove(&one.id().index).unwrap_or_default();
             let wire = one.wire();
             let rounded = |logprob: &f32| (logprob * 1000.0).round() / 1000.0;
             let nats = |thousandths| f32::from(thousandths) / 1000.0;
@@ -217,7 +219,7 @@ pub(crate) fn tokens(
                 index: one.id().index,
                 texts: tokenizer.split(&wire.tokens)?,
                 logprobs: wire.logprobs.iter().map(rounded).collect(),
-                apart: apart.into_iter().map(nats).collect(),
+                logprob_mismatch: mismatch.into_iter().map(nats).collect(),
                 versions: wire.versions.iter().map(begin).collect(),
             })
         })

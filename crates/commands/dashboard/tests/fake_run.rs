@@ -156,7 +156,7 @@ impl FakeRun {
         let mut completion = self.scored(RoundId::train(step), group, index, false);
         completion.text = (group + 5).to_string();
         completion.rewards[0].value = None;
-        completion.judged = false;
+        completion.is_scored = false;
         self.write(JournalWrite::Completion(Arc::new(completion)));
     }
 
@@ -233,7 +233,7 @@ impl FakeRun {
         completion.text = text;
         completion.rewards = vec![value("numeric", Some(reward)), value("format", None)];
         completion.reward = 2.0 * reward;
-        (completion.judged, completion.correct) = (true, correct);
+        (completion.is_scored, completion.correct) = (true, correct);
         completion
     }
 
@@ -290,7 +290,7 @@ impl FakeRun {
             ..RewardValue::default()
         };
         completion.rewards = vec![value("environment", 0.5), value("guesses", 2.0)];
-        (completion.reward, completion.judged) = (0.5, true);
+        (completion.reward, completion.is_scored) = (0.5, true);
         self.write(JournalWrite::Completion(Arc::new(completion)));
     }
 

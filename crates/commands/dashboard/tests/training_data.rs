@@ -290,7 +290,7 @@ async fn run_of_the_papers_size() -> TempDir {
                 long.rewards = short.rewards;
                 long.reward = short.reward;
                 long.correct = short.correct;
-                long.judged = true;
+                long.is_scored = true;
                 run.write(JournalWrite::Completion(Arc::new(long)));
             }
         }

@@ -6,8 +6,7 @@ use std::{
 };
 
 use tina_data::{Dataset, ProgressCallback, PromptFrame, PromptRenderer, QuestionTemplate};
-use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, Decoder, LoraConfig, TextModel};
-use tina_prepare::learning_rate;
+use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, Decoder, TextModel};
 use tina_run::{
     corrections::count_corrections,
     folder::ADAPTERS,
@@ -165,7 +164,7 @@ fn peak_lr(run: &Run, hidden_size: usize) -> Result<f64, ImproveError> {
     if let Some(journal) = run.journal() {
         let history = SettingsHistory::read(journal, run.folder())?;
         if !history.choices.contains("learner.lr") {
-            return Ok(LR_FACTOR * learning_rate(hidden_size, &LoraConfig::from(&config.lora)));
+            return Ok(LR_FACTOR * config.base_lr(hidden_size));
         }
     }
     let run_lr = config.learner.lr;

@@ -10,14 +10,11 @@ use std::{
 };
 
 use tina_base::{atomic_file::replace_file, shell};
-use tina_config::{FILE_KEYS, RunConfig, SettingChange, scheme};
+use tina_config::{FILE_KEYS, RunConfig, SCHEDULE_KEYS, SettingChange, scheme};
 use tina_prepare::{Input, Preflight, changed_programs};
 use tina_run::{folder::CONFIG_FILE, open::parse_stored_config};
 
 use crate::{SweepError, plan::Member};
-
-/// The defaults of these keys follow from the number of steps.
-const SCHEDULE_KEYS: [&str; 2] = ["learner.schedule_steps", "learner.warmup_steps"];
 
 /// This file in a member's folder lists what changed between two of its starts. The journal only knows
 /// the latest start.

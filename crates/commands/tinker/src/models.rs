@@ -37,10 +37,10 @@ pub(crate) enum Operation {
         forward_only: bool,
     },
     Step(AdamParams),
-    /// Loads weights from a checkpoint. With `optimiser` it also loads Adam's moments.
+    /// Loads weights from a checkpoint. With `optimizer` it also loads Adam's moments.
     Load {
         place: TinkerPath,
-        optimiser: bool,
+        optimizer: bool,
     },
     Save {
         place: TinkerPath,
@@ -188,8 +188,8 @@ impl Operation {
                 }
                 json!({"type": "optim_step", "metrics": reported})
             }
-            Self::Load { place, optimiser } => {
-                let (weights, _) = service.store.read(&place, optimiser)?;
+            Self::Load { place, optimizer } => {
+                let (weights, _) = service.store.read(&place, optimizer)?;
                 training.replace(&weights)?;
                 json!({"type": "load_weights", "path": place.to_string()})
             }
@@ -200,7 +200,7 @@ impl Operation {
                 overwrite,
             } => {
                 let weights = training.save(place.kind == SaveKind::Training)?;
-                let updates = weights.optimiser.as_ref().map_or(0, |of| of.0);
+                let updates = weights.optimizer.as_ref().map_or(0, |of| of.0);
                 let about = CheckpointInfo { updates, ..about };
                 let folder = service.store.folder(&place);
                 service.store.write(&folder, &weights, &about, overwrite)?;

@@ -226,8 +226,8 @@ impl Service {
         }
         let place = request.path.parse::<TinkerPath>();
         let (Some(session), Some(number)) = (&request.session_id, request.model_seq_id) else {
-            let optimiser = request.optimizer;
-            let work = place.map(|place| Operation::Load { place, optimiser });
+            let optimizer = request.optimizer;
+            let work = place.map(|place| Operation::Load { place, optimizer });
             return self.send(&read(body)?, work);
         };
         let (weights, _) = self.store.read(&place?, request.optimizer)?;

@@ -209,7 +209,7 @@ impl Checkpoints {
             (ADAPTER_CONFIG, peft_config.as_bytes()),
             (ABOUT, &about),
         ];
-        if let Some((_, moments)) = &weights.optimiser {
+        if let Some((_, moments)) = &weights.optimizer {
             files.push((MOMENTS, moments));
         }
         replace_folder(folder, &files).map_err(|error| {
@@ -217,12 +217,12 @@ impl Checkpoints {
         })
     }
 
-    /// Reads a checkpoint. With `optimiser` it also reads Adam's moments, and fails if they are
+    /// Reads a checkpoint. With `optimizer` it also reads Adam's moments, and fails if they are
     /// missing.
     pub(crate) fn read(
         &self,
         place: &TinkerPath,
-        optimiser: bool,
+        optimizer: bool,
     ) -> Result<(SavedTrainer, CheckpointInfo), HttpError> {
         let folder = self.folder(place);
         let about = self.checkpoint_info(place)?;
@@ -230,14 +230,14 @@ impl Checkpoints {
             HttpError::bad_request(format!("{place} can't be read: {error}"))
         };
         let adapter = AdapterFolder::open(&folder).map_err(|error| missing(&error))?;
-        let moments = optimiser
+        let moments = optimizer
             .then(|| fs::read(folder.join(MOMENTS)))
             .transpose();
         let moments = moments.map_err(|error| missing(&format!("{MOMENTS}: {error}")))?;
         let weights = SavedTrainer {
             adapter: adapter.weights.into(),
             lora: adapter.config,
-            optimiser: moments.map(|moments| (about.updates, moments)),
+            optimizer: moments.map(|moments| (about.updates, moments)),
         };
         Ok((weights, about))
     }

@@ -119,16 +119,16 @@ impl TrainingRun {
         self.trainer.adapter().config()
     }
 
-    /// Serializes the adapter, and the optimizer state if `optimiser` is set. Sampling doesn't need
+    /// Serializes the adapter, and the optimizer state if `optimizer` is set. Sampling doesn't need
     /// that state.
-    pub(crate) fn save(&self, optimiser: bool) -> Result<SavedTrainer, HttpError> {
-        if optimiser {
+    pub(crate) fn save(&self, optimizer: bool) -> Result<SavedTrainer, HttpError> {
+        if optimizer {
             return self.trainer.save().map_err(explain);
         }
         Ok(SavedTrainer {
             adapter: self.trainer.adapter_file().map_err(explain)?,
             lora: self.lora().clone(),
-            optimiser: None,
+            optimizer: None,
         })
     }
 

@@ -330,7 +330,7 @@ pub(super) fn samples_for(commands: &[Command], who: StreamId) -> usize {
 
 pub(super) fn scored(completion: v1::Completion) -> Arc<Completion> {
     let mut completion = Completion::new(completion).unwrap();
-    completion.judged = true;
+    completion.is_scored = true;
     Arc::new(completion)
 }
 

@@ -255,20 +255,20 @@ mod tests {
     #[test]
     fn updates_and_clipping_are_those_of_torch() {
         let mut parameters = tensors(&[0.5, -0.25, 1.5, 0.0, 2.0, -3.0]);
-        let mut optimiser = Moments::new(&parameters).unwrap();
+        let mut optimizer = Moments::new(&parameters).unwrap();
         for (gradients, lr, norm, expected) in TORCH {
             let gradients = tensors(&gradients);
             let actual_norm = global_norm(&gradients).unwrap();
             assert!((actual_norm - norm).abs() < 1e-6, "{actual_norm} != {norm}");
             let scale = clip_scale(actual_norm, 1.0);
-            parameters = optimiser
+            parameters = optimizer
                 .update(&at(lr), &parameters, &gradients, scale)
                 .unwrap();
             for (actual, expected) in flat(&parameters).iter().zip(expected) {
                 assert!((actual - expected).abs() < 5e-7, "{actual} != {expected}");
             }
         }
-        assert_eq!(optimiser.updates, 3);
+        assert_eq!(optimizer.updates, 3);
     }
 
     #[test]
@@ -304,10 +304,10 @@ mod tests {
     fn an_update_has_the_bits_of_its_single_operations() {
         let old = tensors(&[0.5, -0.25, 0.0, -0.0, 2.0, -3.0]);
         let gradients = tensors(&[0.1, -2.0, -0.0, 0.0, 3.0, -0.5]);
-        let mut optimiser = Moments::new(&old).unwrap();
-        let old = optimiser.update(&at(1e-2), &old, &gradients, 0.7).unwrap();
-        let before = optimiser.clone();
-        let new = optimiser.update(&at(1e-2), &old, &gradients, 0.7).unwrap();
+        let mut optimizer = Moments::new(&old).unwrap();
+        let old = optimizer.update(&at(1e-2), &old, &gradients, 0.7).unwrap();
+        let before = optimizer.clone();
+        let new = optimizer.update(&at(1e-2), &old, &gradients, 0.7).unwrap();
         let times = |x: &Tensor, factor: f64| x.affine(factor, 0.0).unwrap();
         let correction = |beta: f64| 1.0 - beta.powf(2.0);
         for i in 0..old.len() {
@@ -321,8 +321,8 @@ mod tests {
             let step = times(&(&first / root).unwrap(), 1e-2 / correction(0.9));
             let expected = (times(&old[i], 1.0 - 1e-2 * 0.1) - step).unwrap();
             for (found, expected) in [
-                (&optimiser.first[i], first),
-                (&optimiser.second[i], second),
+                (&optimizer.first[i], first),
+                (&optimizer.second[i], second),
                 (&new[i], expected),
             ] {
                 let bits = |t: &Tensor| -> Vec<u32> {

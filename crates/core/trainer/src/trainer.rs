@@ -121,7 +121,7 @@ pub struct SavedTrainer {
     pub adapter: Arc<Vec<u8>>,
     pub lora: LoraConfig,
     /// The update count and Adam's moments as safetensors. With `None`, the optimizer starts fresh.
-    pub optimiser: Option<(u64, Vec<u8>)>,
+    pub optimizer: Option<(u64, Vec<u8>)>,
 }
 
 /// A model that only computes log-probs.
@@ -190,7 +190,7 @@ impl Trainer {
         let adapter = Adapter::from_safetensors(&saved.adapter, &saved.lora, config, device)?;
         let names = adapter.parameter_names();
         let parameters = adapter.parameters();
-        let moments = match &saved.optimiser {
+        let moments = match &saved.optimizer {
             None => Moments::new(&parameters)?,
             Some((updates, bytes)) => {
                 Moments::from_safetensors(bytes, *updates, &names, &parameters)?
@@ -220,7 +220,7 @@ impl Trainer {
         Ok(SavedTrainer {
             adapter: self.adapter_file()?,
             lora: self.adapter().config().clone(),
-            optimiser: Some((self.updates(), self.optimizer_state().into_safetensors()?)),
+            optimizer: Some((self.updates(), self.optimizer_state().into_safetensors()?)),
         })
     }
 

@@ -8,13 +8,15 @@
 //! - [`Tokenizer`] and [`ChatTemplate`] convert between messages, text and tokens.
 //! - [`weights`] loads tensors by name. [`gguf`] reads and writes llama.cpp's format, and
 //!   [`hf_folder`] writes a folder for `transformers`.
-//! - [`TokenRows`] measures whether a model was trained on a token.
+//! - [`TokenRows`] measures whether a model was trained on a token, and [`end_tokens`] lists those
+//!   that end a turn or a text.
 //! - [`LoraConfig`] has the hyperparameters of a LoRA adapter, and [`GpuWorkload`] describes what a
 //!   run places on a GPU.
 
 mod chat;
 pub mod config;
 mod dtype;
+pub mod end_tokens;
 mod error;
 pub mod gguf;
 pub mod hf_folder;

@@ -95,6 +95,7 @@ pub use tina_model_files::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SharedKv, SlidingWindow, stop_token_ids,
     },
+    end_tokens,
     gguf::quantize_blocks,
     hf_folder::{TEMPLATE as CHAT_TEMPLATE, write_adapter_tokenizer},
     open, open_text, open_text_in_dialect,

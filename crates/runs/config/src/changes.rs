@@ -5,10 +5,7 @@ use std::{
     fmt,
 };
 
-use crate::{
-    Artifact, ChangeRule, KeyInfo, RunConfig, SetKey,
-    live::{SCHEDULE_KEYS, live_keys},
-};
+use crate::{Artifact, ChangeRule, KeyInfo, RunConfig, SCHEDULE_KEYS, SetKey, live::live_keys};
 
 /// Keys of these names may hold the path of an input whose content is compared, so the path may change.
 pub const FILE_KEYS: [&str; 5] = [

@@ -6,8 +6,6 @@ use super::{AlgorithmSection, Importance, RunConfig};
 /// The default maximum completion length in tokens. It applies until a default has been derived
 /// from the model.
 const MAX_TOKENS: u32 = 512;
-/// The longest default warm-up of SFT on a trained adapter.
-const MAX_SFT_WARMUP_STEPS: u64 = 15;
 /// The default completion limit for a reasoning model, in tokens.
 pub const REASONING_TOKENS: usize = 4096;
 pub use tina_model_files::MICRO_BATCH_TOKENS;
@@ -15,10 +13,8 @@ pub use tina_model_files::MICRO_BATCH_TOKENS;
 /// The defaults that were derived from a model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Derived {
-    /// The default of `learner.lr` for a new adapter. SFT's default is a multiple of it.
+    /// The result of [`RunConfig::base_lr`].
     pub lr: f64,
-    /// The default of `learner.lr` if training starts from a trained adapter.
-    pub trained_adapter_lr: f64,
     /// The default of `sampling.max_tokens`.
     pub max_tokens: u32,
 }
@@ -45,7 +41,7 @@ impl RunConfig {
     pub fn fill_unset(&mut self, derived: Derived) -> Vec<String> {
         let mut filled = Vec::new();
         if self.learner.lr.is_none() {
-            filled.extend(self.fill_learning_rates(derived));
+            filled.extend(self.fill_learning_rates(derived.lr));
         }
         if self.sampling.max_tokens.is_none() {
             self.sampling.max_tokens = Some(derived.max_tokens);
@@ -53,51 +49,6 @@ impl RunConfig {
         }
         self.fill_token_limits();
         filled
-    }
-
-    /// Sets `learner.lr`, and `sft.lr` if its default would follow a lowered `learner.lr`.
-    ///
-    /// A run with only SFT steps gets the lower rate too, because `--resume` may add RL steps to
-    /// it, and keeps its rates.
-    fn fill_learning_rates(&mut self, derived: Derived) -> Vec<String> {
-        let has_sft = self.has_sft();
-        let is_rate_of_sft = has_sft && self.sft.shared_schedule;
-        let lr = if self.is_trained_before_rl() && !is_rate_of_sft {
-            derived.trained_adapter_lr
-        } else if self.explores() && !is_rate_of_sft {
-            // The policy must stay diverse until it has sampled its rare solutions.
-            derived.lr / 2.0
-        } else {
-            derived.lr
-        };
-        let mut filled = vec![format!("learner.lr = {lr:e}")];
-        self.learner.lr = Some(lr);
-
-        if has_sft && !is_rate_of_sft && self.sft.lr.is_none() {
-            let base_lr = if self.lora.init_from.is_some() {
-                derived.trained_adapter_lr
-            } else {
-                derived.lr
-            };
-            // The product of decimal fractions is inexact, and the stored config should be readable.
-            let product = self.sft_lr_factor() * base_lr;
-            let sft_lr = format!("{product:.6e}").parse().unwrap_or(product);
-            filled.push(format!("sft.lr = {sft_lr:e}"));
-            self.sft.lr = Some(sft_lr);
-        }
-        filled
-    }
-
-    /// Returns the steps of SFT's learning-rate warm-up. A trained adapter needs some, because the first
-    /// update of a new optimiser moves every weight by the full rate, however small its gradient is.
-    pub fn sft_warmup_steps(&self) -> u64 {
-        if let Some(steps) = self.sft.warmup_steps {
-            return steps;
-        }
-        if self.lora.init_from.is_none() || self.sft.shared_schedule {
-            return 0;
-        }
-        self.sft.steps.div_ceil(2).min(MAX_SFT_WARMUP_STEPS)
     }
 
     /// Derives `eval.max_tokens` and the length limits of rewards from `sampling.max_tokens`.

@@ -9,7 +9,8 @@
 //!
 //! - `sections`: every key, its default, unit and range; `tina-reward` has those of `[[reward]]`, which
 //!   `rewards` checks.
-//! - `derived`: keys whose defaults depend on the model. `escapes`: unintended TOML escapes.
+//! - `derived`: keys whose defaults depend on the model. `learning_rate`: the defaults of the rates and
+//!   their schedules. `escapes`: unintended TOML escapes.
 //!   `foreign`: other trainers' names for our keys. `reference`: the documentation of all keys.
 //! - `differences`: the settings that tell several runs apart. `changes`: those that a resumed or
 //!   forked run has changed.
@@ -39,6 +40,7 @@ mod escapes;
 mod files;
 mod foreign;
 mod grammar;
+mod learning_rate;
 mod limit;
 mod live;
 mod paths;
@@ -68,6 +70,7 @@ pub use device_overrides::overrides_with_devices;
 pub use differences::differing_settings;
 use files::ConfigFiles;
 pub use files::{ConfigPath, Rewrite};
+pub use learning_rate::SCHEDULE_KEYS;
 pub use limit::RunLimit;
 pub use live::{UpdateError, live_keys};
 pub use programs::{MissingProgramOrKey, is_script};
@@ -545,30 +548,6 @@ impl RunConfig {
         }
     }
 
-    /// The peak learning rate of the SFT steps.
-    pub fn sft_lr(&self) -> f64 {
-        let default = self.sft_lr_factor() * self.learner.lr.unwrap_or(0.0);
-        self.sft.lr.unwrap_or(default)
-    }
-
-    /// A learning rate that decays can have a higher peak than a constant learning rate.
-    fn sft_lr_factor(&self) -> f64 {
-        if self.sft.min_lr_ratio < 1.0 {
-            10.0
-        } else {
-            2.0
-        }
-    }
-
-    /// Returns the number of steps before the learning-rate schedule of `[learner]` starts.
-    pub fn schedule_start(&self) -> u64 {
-        if self.sft.shared_schedule {
-            0
-        } else {
-            self.sft.steps
-        }
-    }
-
     /// Whether every step is an SFT step whose targets are known in advance.
     pub fn is_sft_only(&self) -> bool {
         self.run.steps > 0 && self.is_offline_sft_step(self.run.steps)
@@ -578,32 +557,6 @@ impl RunConfig {
     pub fn scores_whole_steps(&self) -> bool {
         let mut rules = self.reward.iter().map(|reward| reward.kind.rule());
         rules.any(|rule| rule.scores_whole_steps())
-    }
-
-    fn fill_schedule(&mut self) {
-        let rest = self.default_schedule_steps();
-        let schedule = *self.learner.schedule_steps.get_or_insert(rest);
-        self.learner
-            .warmup_steps
-            .get_or_insert(default_warmup_steps(schedule));
-    }
-
-    fn default_schedule_steps(&self) -> u64 {
-        self.run.steps.saturating_sub(self.schedule_start()).max(1)
-    }
-
-    /// Whether `key` is one of the learning-rate schedule, and has the value that the run's length gives it.
-    pub fn follows_length(&self, key: &str) -> bool {
-        let learner = &self.learner;
-        match key {
-            "learner.schedule_steps" => {
-                learner.schedule_steps == Some(self.default_schedule_steps())
-            }
-            "learner.warmup_steps" => {
-                learner.warmup_steps == learner.schedule_steps.map(default_warmup_steps)
-            }
-            _ => false,
-        }
     }
 
     /// Returns the source of each model and dataset, with its key.
@@ -711,10 +664,6 @@ impl RunConfig {
             self.fill_token_limits();
         }
     }
-}
-
-fn default_warmup_steps(schedule_steps: u64) -> u64 {
-    schedule_steps / 10
 }
 
 /// Returns the error message for a top-level entry that isn't a known section.

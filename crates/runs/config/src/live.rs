@@ -15,9 +15,6 @@ use crate::{
     files::ConfigFiles, invalid_config, value_at,
 };
 
-/// The defaults of these keys follow from the number of steps.
-pub(crate) const SCHEDULE_KEYS: [&str; 2] = ["learner.schedule_steps", "learner.warmup_steps"];
-
 const UNSET: &str = "{unset=true}";
 
 #[derive(Debug, thiserror::Error)]

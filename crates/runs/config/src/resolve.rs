@@ -20,14 +20,9 @@ use tina_config_schema::{
 };
 
 use crate::{
-    ChangeRule, Check, Choices, ConfigError, ConfigPath, Importance, RunConfig, SettingOrigin,
-    change_rule,
-    changes::key_info,
-    check, escapes,
-    files::ConfigFiles,
-    invalid_config,
-    live::{LiveValues, SCHEDULE_KEYS},
-    retain_keys, value_at,
+    ChangeRule, Check, Choices, ConfigError, ConfigPath, Importance, RunConfig, SCHEDULE_KEYS,
+    SettingOrigin, change_rule, changes::key_info, check, escapes, files::ConfigFiles,
+    invalid_config, live::LiveValues, retain_keys, value_at,
 };
 
 /// Either key limits a run's length, so an inherited one would defeat the other one.

@@ -493,7 +493,6 @@ fn unset_reward_keys_are_derived_from_the_config() {
 
 const DERIVED: Derived = Derived {
     lr: 3e-4,
-    trained_adapter_lr: 1e-4,
     max_tokens: 4096,
 };
 

@@ -3,20 +3,8 @@
 
 use tina_config::{Derived, RunConfig};
 use tina_data::Dataset;
-use tina_model::{ChatMessage, LoraConfig, TextModel};
+use tina_model::{ChatMessage, TextModel};
 use tina_reply::ReplyStart;
-
-/// The best learning rate measured for a model with hidden size [`MEASURED_WIDTH`] and LoRA alpha
-/// [`MEASURED_ALPHA`].
-const MEASURED_LR: f64 = 1.5e-4;
-const MEASURED_WIDTH: f64 = 576.0;
-const MEASURED_ALPHA: f64 = 128.0;
-
-/// At the full rate, the first RL steps can undo most of an adapter's earlier training.
-const TRAINED_ADAPTER_LR_DIVISOR: f64 = 3.0;
-
-/// Caps the extrapolated learning rate for models smaller than the measured ones.
-const HIGHEST_LR: f64 = 1e-3;
 
 /// For a non-reasoning model, the default maximum completion length is the length of the longest
 /// prompt times this ratio, clamped to the range below. Short questions have short answers, and a
@@ -27,13 +15,11 @@ const ANSWER_TOKENS: std::ops::RangeInclusive<usize> = 128..=512;
 /// Fills in unset config keys and returns each as `key = value`. `model` must have the run's chat
 /// template. `eval.examples` is capped at the size of the held-out set.
 pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> Vec<String> {
-    let lr = learning_rate(model.config.hidden_size, &LoraConfig::from(&config.lora));
     let first = data.train().next();
     let thinks = first.is_some_and(|prompt| starts_with_reasoning(config, model, &prompt.text));
     config.eval.examples = Some(config.eval_examples().min(data.held_out_len()));
     config.fill_unset(Derived {
-        lr,
-        trained_adapter_lr: rounded(lr / TRAINED_ADAPTER_LR_DIVISOR),
+        lr: config.base_lr(model.config.hidden_size),
         max_tokens: max_tokens(thinks, data.longest_prompt(), model.config.max_positions),
     })
 }
@@ -57,19 +43,6 @@ pub fn settle_steps(config: &mut RunConfig, data: &Dataset, note: impl Fn(String
         let steps = config.run.steps;
         note(format!("data.epochs = {epochs}: run.steps = {steps}"));
     }
-}
-
-/// Wider models need a lower learning rate. The size of a LoRA update grows with `alpha` but not
-/// with the rank, because each of the `rank` directions is scaled by `alpha / rank`.
-pub fn learning_rate(width: usize, lora: &LoraConfig) -> f64 {
-    let alpha = f64::from(lora.scale()) * lora.rank as f64;
-    let lr = MEASURED_LR * (MEASURED_WIDTH / width as f64).powf(1.5) * MEASURED_ALPHA / alpha;
-    rounded(lr.min(HIGHEST_LR))
-}
-
-/// Rounds to two significant digits.
-fn rounded(value: f64) -> f64 {
-    format!("{value:.1e}").parse().unwrap_or(value)
 }
 
 /// Returns the default maximum completion length. `prompt` is the length of the longest prompt and
@@ -105,35 +78,7 @@ fn starts_with_reasoning(config: &RunConfig, model: &TextModel, prompt: &str) ->
 
 #[cfg(test)]
 mod tests {
-    use tina_model::LoraModule;
-
     use super::*;
-
-    fn lora(rank: usize, alpha: f32) -> LoraConfig {
-        LoraConfig {
-            rank,
-            alpha,
-            dropout: 0.0,
-            rslora: false,
-            target_modules: LoraModule::ALL.to_vec(),
-        }
-    }
-
-    #[test]
-    fn the_learning_rate_falls_with_width_and_alpha_and_not_with_rank() {
-        let measured = learning_rate(576, &lora(32, 128.0));
-        assert_eq!(measured, MEASURED_LR);
-        assert_eq!(learning_rate(576, &lora(1, 128.0)), measured);
-        assert_eq!(
-            learning_rate(4 * 576, &lora(32, 128.0)),
-            rounded(measured / 8.0)
-        );
-        assert_eq!(
-            learning_rate(576, &lora(32, 256.0)),
-            rounded(measured / 2.0)
-        );
-        assert_eq!(learning_rate(8, &lora(32, 128.0)), HIGHEST_LR);
-    }
 
     #[test]
     fn the_token_limit_follows_the_prompts_and_stays_within_the_context() {

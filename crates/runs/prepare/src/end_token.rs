@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tina_config::RunConfig;
 use tina_data::ReplyWriter;
 use tina_model::{ChatMessage, ChatToolCall, ModelError, ModelSource, TextModel};
-use tina_model_files::{TokenMatrix, TokenRows, source::DownloadScope};
+use tina_model_files::{TokenMatrix, TokenRows, end_tokens::TEXT_ENDS, source::DownloadScope};
 
 use crate::{PrepareError, model_error};
 
@@ -14,16 +14,6 @@ use crate::{PrepareError, model_error};
 /// models of SmolLM and SmolLM2, and at least 0.17 in their instruct models. A wrong guess costs a chat model
 /// little, because it learns another end token within a few steps.
 const MAX_DISTANCE: f32 = 0.12;
-
-/// The tokens that separate the documents of pretraining. A base model that was saved with a chat model's
-/// settings doesn't list its own.
-const TEXT_ENDS: [&str; 5] = [
-    "<|endoftext|>",
-    "<|end_of_text|>",
-    "<｜end▁of▁sentence｜>",
-    "</s>",
-    "<eos>",
-];
 
 /// Whether the run trains towards an end token, and not only on those that the model samples itself.
 pub(crate) fn teaches_ending(config: &RunConfig) -> bool {

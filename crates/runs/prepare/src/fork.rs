@@ -19,8 +19,7 @@ use tina_run::{
 use tina_scoring::ProgramSnapshot;
 
 use crate::{
-    PrepareError,
-    inputs::{EarlierStart, Inputs},
+    EarlierStart, Inputs, PrepareError,
     replay::{MissingInput, RecordedStep},
 };
 

@@ -7,7 +7,7 @@ use tina_config::RunConfig;
 use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig, ModelError};
 use tina_run::open::announce_adapter_path;
 
-use crate::inputs::EarlierStart;
+use crate::EarlierStart;
 
 /// An adapter that a config key names, and that can't be loaded for the model.
 #[derive(Debug, thiserror::Error)]

@@ -13,7 +13,7 @@ use tina_run::{
 };
 use tina_scoring::ProgramSnapshot;
 
-use crate::{fork::Fork, initial_policy::ResultsCopy, inputs::EarlierStart};
+use crate::{EarlierStart, fork::Fork, initial_policy::ResultsCopy};
 
 /// What a training run stores when it starts.
 pub struct RunHistory {

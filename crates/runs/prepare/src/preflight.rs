@@ -19,12 +19,13 @@ use tina_run::{
 use tina_scoring::ProgramSnapshot;
 
 use crate::{
-    DownloadScope, LocalDevices, PrepareError, SequenceUse, check_sequences,
+    DownloadScope, EarlierStart, Inputs, LocalDevices, PrepareError, SequenceUse,
+    changed_model::check_weights,
+    check_sequences,
     derive::{derive_defaults, settle_steps},
     describe_data, given_adapters,
     initial_policy::{InitialAdapter, InitialPolicy, stored_rates},
-    inputs::{EarlierStart, Inputs, check_weights},
-    weight_type,
+    longest_training_sequence, weight_type,
 };
 
 #[derive(Debug)]
@@ -135,7 +136,7 @@ pub fn preflight(config: RunConfig) -> Result<Preflight, PrepareError> {
     let fallbacks = devices.choose_backends(&text.config, earlier.weight_type)?;
     given_adapters::check(&config, &text.config, &earlier)?;
     derive_defaults(&mut config, &text, &data, drop);
-    let longest = data.longest_prompt() + config.max_tokens() as usize;
+    let longest = longest_training_sequence(&config, &data);
     weight_type::select_quantization(
         &mut config,
         &text.config,

@@ -130,6 +130,11 @@ pub fn check_sequences(
     Ok(longest)
 }
 
+/// Returns the tokens of the longest prompt and the longest training completion.
+pub fn longest_training_sequence(config: &RunConfig, data: &Dataset) -> usize {
+    data.longest_prompt() + config.max_tokens() as usize
+}
+
 /// Returns the tokens of the longest episode, or of a prompt of `prompt` tokens and the longest
 /// completion. Fails if the model's context is shorter.
 pub fn longest_sequence(

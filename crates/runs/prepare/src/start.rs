@@ -8,13 +8,12 @@ use tokio::sync::watch;
 
 use crate::{
     DownloadScope, EarlierStart, Fallbacks, Inputs, LocalDevices, PrepareError,
+    changed_model::check_weights,
     derive::derive_defaults,
     describe::opening_note,
     end_token::teaches_ending,
     fork::{Fork, Parent, refuse_unless_forkable},
-    given_adapters,
-    inputs::check_weights,
-    overwrite, run_unless_stopped, weight_type,
+    given_adapters, longest_training_sequence, overwrite, run_unless_stopped, weight_type,
 };
 
 #[derive(Clone, Debug)]
@@ -129,7 +128,7 @@ impl StartOptions {
             fallbacks.note().map(&note);
         }
 
-        let longest = inputs.data.longest_prompt() + config.max_tokens() as usize;
+        let longest = longest_training_sequence(config, &inputs.data);
         weight_type::select_quantization(config, model, longest, begun_with, &fallbacks).map(&note);
         if self.launch && self.config.model.dtype == Dtype::Auto && begun_with.is_none() {
             weight_type::check_free_memory(config, model, longest, &fallbacks)?;

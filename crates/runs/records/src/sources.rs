@@ -13,7 +13,7 @@ pub(super) fn reward_by_source(prompts: &[Arc<Prompt>], groups: &[Group]) -> Vec
         let Some(source) = &prompt.source else {
             continue;
         };
-        for completion in group.iter().filter(|one| one.judged) {
+        for completion in group.iter().filter(|one| one.is_scored) {
             rewards.entry(source).or_default().push(completion.reward);
         }
     }

@@ -104,7 +104,7 @@ fn add_batch(
 }
 
 fn add_rewards(metrics: &mut Metrics, groups: &[Group]) {
-    let unscored = groups.iter().flatten().map(|one| !one.judged);
+    let unscored = groups.iter().flatten().map(|one| !one.is_scored);
     metrics.set(Metric::UnscoredShare, share(unscored));
 
     let rewards: Vec<f64> = scored_completions(groups).map(|one| one.reward).collect();
@@ -176,7 +176,7 @@ pub(super) fn add_correctness(
 }
 
 pub(super) fn scored_completions(groups: &[Group]) -> impl Iterator<Item = &Arc<Completion>> {
-    groups.iter().flatten().filter(|one| one.judged)
+    groups.iter().flatten().filter(|one| one.is_scored)
 }
 
 /// Returns the fraction of flags that are set, unless there are none.
@@ -209,25 +209,26 @@ fn worker_shares<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::
 /// `mask_truncated`, truncated completions are excluded from the loss.
 fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) -> NoSignal {
     let all = || groups.iter().flatten();
-    let judged = |group: &[Arc<Completion>]| group.iter().filter(|scored| scored.judged).count();
+    let scored_count =
+        |group: &[Arc<Completion>]| group.iter().filter(|scored| scored.is_scored).count();
     let with_spread = || {
         groups
             .iter()
             .filter(|group| comparison.has_nonzero_advantage(group))
     };
     let teaches =
-        |scored: &Arc<Completion>| scored.judged && !(mask_truncated && scored.is_truncated());
+        |scored: &Arc<Completion>| scored.is_scored && !(mask_truncated && scored.is_truncated());
     if groups.is_empty() || with_spread().flatten().any(teaches) {
         NoSignal::Unspecified // A step without groups is an SFT step.
     } else if with_spread().next().is_some() {
         NoSignal::CutOff
     } else if all().all(|scored| scored.correct) {
         NoSignal::Solved
-    } else if !all().any(|scored| scored.judged) {
+    } else if !all().any(|scored| scored.is_scored) {
         NoSignal::NotJudged
     } else if all().all(|scored| scored.is_truncated()) {
         NoSignal::CutOff
-    } else if groups.iter().all(|group| judged(group) < 2) {
+    } else if groups.iter().all(|group| scored_count(group) < 2) {
         NoSignal::NotJudged
     } else {
         NoSignal::Alike
@@ -320,7 +321,7 @@ pub(super) mod tests {
 
     pub(crate) fn scored(
         reward: f64,
-        judged: bool,
+        is_scored: bool,
         tokens: usize,
         reason: v1::FinishReason,
     ) -> Arc<Completion> {
@@ -339,10 +340,10 @@ pub(super) mod tests {
         let mut completion = Completion::new(completion).unwrap();
         completion.rewards = vec![RewardValue {
             name: "r".into(),
-            value: judged.then_some(reward),
+            value: is_scored.then_some(reward),
             ..RewardValue::default()
         }];
-        (completion.reward, completion.judged) = (reward, judged);
+        (completion.reward, completion.is_scored) = (reward, is_scored);
         completion.correct = reward >= 1.0;
         Arc::new(completion)
     }
@@ -375,7 +376,7 @@ pub(super) mod tests {
         let (stop, cut) = (v1::FinishReason::Stop, v1::FinishReason::Length);
         let group = |rewards: [(f64, bool, v1::FinishReason); 3]| -> Vec<Arc<Completion>> {
             let all = rewards.into_iter();
-            all.map(|(reward, judged, reason)| scored(reward, judged, 2, reason))
+            all.map(|(reward, is_scored, reason)| scored(reward, is_scored, 2, reason))
                 .collect()
         };
         let flat = |reward| group([(reward, true, stop); 3]);

@@ -91,7 +91,7 @@ impl Comparison {
         };
         let pairs = group.iter().zip(values);
         pairs
-            .map(|(one, value)| one.judged.then_some(value))
+            .map(|(one, value)| one.is_scored.then_some(value))
             .collect()
     }
 
@@ -126,8 +126,8 @@ fn normalised(at: usize, omits_missing: bool, group: &[Arc<Completion>]) -> Vec<
         let reward = one.rewards.get(at);
         reward.and_then(|reward| reward.value).or(missing)
     };
-    let judged = group.iter().filter(|one| one.judged);
-    let values: Vec<f64> = judged.filter_map(value).collect();
+    let scored = group.iter().filter(|one| one.is_scored);
+    let values: Vec<f64> = scored.filter_map(value).collect();
     // Handle equal rewards separately, because their computed mean may differ from them by a
     // rounding error.
     if values.iter().all(|other| *other == values[0]) {
@@ -166,7 +166,7 @@ mod tests {
                 ..RewardValue::default()
             };
             one.rewards = rewards.iter().map(value).collect();
-            one.judged = rewards[0].is_some();
+            one.is_scored = rewards[0].is_some();
             one.reward = rewards.iter().flatten().sum();
             Arc::new(one)
         };

@@ -50,7 +50,7 @@ pub struct Completion {
     pub reward: f64,
     /// Whether every reward function with a nonzero weight could score the completion. An unscored
     /// completion is excluded from its group's advantages and from the loss.
-    pub judged: bool,
+    pub is_scored: bool,
     /// Whether the completion counts as correct in evaluations.
     pub correct: bool,
     /// The result of `algorithm.advantage_path`: one value, or one for each token. It is only set in a
@@ -105,7 +105,7 @@ impl Completion {
             answer: None,
             rewards: Vec::new(),
             reward: 0.0,
-            judged: false,
+            is_scored: false,
             correct: false,
             advantages: Vec::new(),
         })
@@ -130,7 +130,7 @@ impl Completion {
     /// reward is still pending.
     pub fn total_reward(&self) -> Option<f64> {
         let is_pending = self.rewards.iter().any(|reward| reward.share.is_some());
-        (self.judged && !is_pending).then_some(self.reward)
+        (self.is_scored && !is_pending).then_some(self.reward)
     }
 
     pub fn is_truncated(&self) -> bool {

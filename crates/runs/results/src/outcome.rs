@@ -186,7 +186,7 @@ pub fn task_scores(config: &RunConfig, group: &[Arc<Completion>]) -> Vec<Option<
     for completion in group {
         let outcome = Outcome::from_completion(completion, Some(config));
         scores.push(match outcome.reward {
-            _ if !completion.judged => None,
+            _ if !completion.is_scored => None,
             None => None,
             Some(_) if goes_by_correctness => Some(f64::from(outcome.is_correct)),
             // The journal's JSON may change the last bit of an f64, which a resumed run must not notice.

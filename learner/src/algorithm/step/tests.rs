@@ -252,8 +252,8 @@ fn adapter_after_cuts(optimizer: tina_config::OptimizerName) -> Arc<Vec<u8>> {
     settings.algorithm.iterations = 2;
     settings.lora.dropout = 0.1;
     settings.loss.kl.beta = 0.02;
-    settings.learner.warmup_steps = Some(2);
-    settings.learner.schedule_steps = Some(6);
+    settings.schedule.warmup_steps = 2;
+    settings.schedule.schedule_steps = 6;
     let mut straight = trainer(settings.clone());
     let folder = tempfile::tempdir().unwrap();
     let store = CheckpointStore::new(folder.path(), "run");
@@ -322,7 +322,7 @@ fn an_rl_step_above_the_limit_on_the_policy_change_is_scaled_down_to_it() {
             },
             ..settings()
         };
-        settings.learner.lr = Some(1e-4);
+        settings.schedule.peak_lr = 1e-4;
         settings.learner.max_policy_change = limit;
         let mut run = trainer(settings);
         let before = run.probe().unwrap();

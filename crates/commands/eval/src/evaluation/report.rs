@@ -445,7 +445,7 @@ impl SuiteResults {
             length_mean: record.completion_tokens_mean,
             truncated_share: record.truncated_share,
             // This counts the completions without a total reward, and the record those without `eval.reward`.
-            not_judged: self.answers().filter(|answer| !answer.judged).count(),
+            not_judged: self.answers().filter(|answer| !answer.is_scored).count(),
             unscored_share: record.unscored_share,
             labels: record.labels,
             metrics: record.metrics,

@@ -153,7 +153,7 @@ fn has_other_reward(old: &Completion, new: &Completion) -> bool {
     let is_same = match (old.total_reward(), new.total_reward()) {
         (Some(old), Some(new)) => is_close(old, new),
         // The journal may lack the last rewards of a replaced group, which nothing was trained on.
-        (None, Some(_)) => old.judged,
+        (None, Some(_)) => old.is_scored,
         (Some(_), None) => false,
         (None, None) => true,
     };
@@ -199,7 +199,7 @@ mod tests {
             .unwrap();
             completion.text = format!("text {index}");
             completion.reward = reward.unwrap_or_default();
-            completion.judged = reward.is_some();
+            completion.is_scored = reward.is_some();
             group.push(Arc::new(completion));
         }
         group

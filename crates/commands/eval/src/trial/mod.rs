@@ -17,8 +17,8 @@ use tina_coordinator::{
 };
 use tina_data::{Prompt, ReferenceReport};
 use tina_detect::TargetKind;
-use tina_model::{LoraConfig, TextModel};
-use tina_prepare::{PrepareError, initial_policy::PASS_RATE_SAMPLES, learning_rate};
+use tina_model::TextModel;
+use tina_prepare::{PrepareError, initial_policy::PASS_RATE_SAMPLES};
 use tina_reply::{ParsedReply, ReplyFormat};
 use tina_results::{
     Completion,
@@ -312,7 +312,7 @@ fn scored(config: &RunConfig, answers: &[TrialCompletion]) -> ScoredCompletions 
 /// Estimates the cumulative increase in the log-odds of a correct answer before each of the first
 /// RL steps, including the effect of the preceding SFT steps.
 fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
-    let usual = learning_rate(text.config.hidden_size, &LoraConfig::from(&config.lora));
+    let usual = config.base_lr(text.config.hidden_size);
     let by_examples = SFT_STEP_GAIN * config.sft.steps as f64 * config.sft_lr() / usual;
     let by_rewards = RL_STEP_GAIN * config.learner.lr.unwrap_or(usual) / usual;
     let steps = config.run.steps.saturating_sub(config.sft.steps);
@@ -331,10 +331,10 @@ fn is_readable(
     format: &ReplyFormat,
 ) -> bool {
     if completion.correct {
-        return completion.judged;
+        return completion.is_scored;
     }
     let Some(judge) = config.eval_verifier() else {
-        return completion.judged;
+        return completion.is_scored;
     };
     let reply = ParsedReply::new(
         &completion.text,

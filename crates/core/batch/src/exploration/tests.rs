@@ -47,7 +47,7 @@ fn group(reward: &str, scores: [f64; 4], nats: f32) -> Group {
         }
         // Another reward favours the later completions, whether they are correct or not.
         completion.reward = score + f64::from(index);
-        (completion.judged, completion.correct) = (true, score >= 1.0);
+        (completion.is_scored, completion.correct) = (true, score >= 1.0);
         group.push(Arc::new(completion));
     }
     group

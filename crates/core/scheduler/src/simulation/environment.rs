@@ -76,7 +76,7 @@ impl Simulation {
         };
         let mut completion = Completion::new(completion).expect("its parts fit");
         completion.reward = reward_of(completion.tokens());
-        (completion.judged, completion.correct) = (true, true);
+        (completion.is_scored, completion.correct) = (true, true);
         self.handle_event(Event::Scored(Arc::new(completion)));
     }
 

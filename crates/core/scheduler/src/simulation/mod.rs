@@ -256,7 +256,7 @@ impl Simulation {
     fn score(&mut self, mut completion: Completion) {
         let delay = self.rng.random_range(0..10);
         completion.reward = reward_of(completion.tokens());
-        (completion.judged, completion.correct) = (true, true);
+        (completion.is_scored, completion.correct) = (true, true);
         let scored = Happening::Scored(self.process, Arc::new(completion));
         self.later(delay, scored);
     }

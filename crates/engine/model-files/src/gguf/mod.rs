@@ -17,6 +17,7 @@ use crate::{
         Activation, Architecture, ModelConfig, Multipliers, QueryScaling, Recurrent, RopeScaling,
         yarn_scale,
     },
+    end_tokens::GGUF_ENDS,
     error::{Result, unsupported},
     kernels::delta_net::DeltaHeads,
     source::{OpenedModel, TextModel, digest},
@@ -36,20 +37,6 @@ mod write;
 
 pub use quantize::quantize_blocks;
 pub use write::{rewrite, write};
-
-/// Tokens that stop generation even if the GGUF metadata doesn't list them as stop tokens. They are
-/// the entries of llama.cpp's list (`llama-vocab.cpp`, `special_eog_ids`) that Tina's supported
-/// architectures use.
-const ENDS: [&str; 8] = [
-    "<|im_end|>",
-    "<|eot_id|>",
-    "<|eom_id|>",
-    "<|end|>",
-    "<|endoftext|>",
-    "<|end_of_text|>",
-    "<｜end▁of▁sentence｜>",
-    "</s>",
-];
 
 pub fn open(path: &Path, dialect: TemplateDialect) -> Result<OpenedModel> {
     let gguf = GgufFile::open(path)?;
@@ -94,7 +81,7 @@ fn text(gguf: &GgufFile, dialect: TemplateDialect) -> Result<TextModel> {
     if let Some(template) = templates.join(dialect) {
         text.chat = Some(text.compile_template(&template)?);
     }
-    text.complete(ENDS)
+    text.complete(GGUF_ENDS)
 }
 
 /// Reads the hyperparameters from the metadata keys that llama.cpp's converter writes.

@@ -93,7 +93,7 @@ fn a_group_is_finished_when_it_is_complete_and_only_once() {
     assert_eq!(values, [Some(0.5), Some(-0.5), Some(0.0), None]);
     let sums: Vec<_> = groups[0]
         .iter()
-        .map(|one| (one.reward, one.judged, one.correct))
+        .map(|one| (one.reward, one.is_scored, one.correct))
         .collect();
     assert_eq!(
         sums,
@@ -119,9 +119,9 @@ fn unscored_rewards_are_skipped_or_zero_as_configured() {
         (scorer.total(&rewards), reasons(&rewards))
     };
     let numeric = "[[reward]]\nkind = \"numeric\"\n";
-    let total = |judged| RewardTotal {
+    let total = |is_scored| RewardTotal {
         reward: 1.0,
-        judged,
+        is_scored,
         correct: false,
     };
     assert_eq!(one(numeric), (total(false), 1));
@@ -140,7 +140,7 @@ fn unscored_rewards_are_skipped_or_zero_as_configured() {
 fn a_completion_whose_rewards_are_all_omitted_is_unscored() {
     let scorer = scorer("[[reward]]\nkind = \"numeric\"\nunscored = \"omit\"");
     let rewards = scorer.score_builtin(&view("7", &ReferenceAnswer::read("gold"), 1));
-    assert!(!scorer.total(&rewards).judged);
+    assert!(!scorer.total(&rewards).is_scored);
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ pub struct RewardTotal {
     pub reward: f64,
     /// Whether every reward function with a nonzero weight could score the completion. An unscored
     /// completion is excluded from its group's advantages and from the loss.
-    pub judged: bool,
+    pub is_scored: bool,
     /// Whether the completion counts as correct in evaluations.
     pub correct: bool,
 }
@@ -24,7 +24,7 @@ impl Scorer {
         if let Some(score) = benchmark_score(rewards) {
             return RewardTotal {
                 reward: score.value.unwrap_or(0.0),
-                judged: score.value.is_some(),
+                is_scored: score.value.is_some(),
                 correct,
             };
         }
@@ -32,7 +32,7 @@ impl Scorer {
         let sum = WeightedSum::new(self.config.reward.iter().zip(rewards));
         RewardTotal {
             reward: sum.value,
-            judged: sum.is_scored,
+            is_scored: sum.is_scored,
             correct,
         }
     }
@@ -41,11 +41,11 @@ impl Scorer {
         Outcome::from_rewards(rewards, Some(&self.config))
     }
 
-    /// Updates a completion's `reward`, `judged` and `correct` fields from its individual rewards.
+    /// Updates a completion's `reward`, `is_scored` and `correct` fields from its individual rewards.
     pub(super) fn set_total(&self, completion: &mut Completion) {
         let total = self.total(&completion.rewards);
         completion.reward = total.reward;
-        completion.judged = total.judged;
+        completion.is_scored = total.is_scored;
         completion.correct = total.correct;
     }
 }

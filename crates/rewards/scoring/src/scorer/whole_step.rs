@@ -101,7 +101,7 @@ impl Scorer {
                 completion.rewards[*at] = rule.value(score.into());
             }
             completion.correct = self.total(&completion.rewards).correct;
-            completion.judged = scores.totals[number].is_some();
+            completion.is_scored = scores.totals[number].is_some();
             completion.reward = scores.totals[number].unwrap_or_default();
         }
         Ok(())

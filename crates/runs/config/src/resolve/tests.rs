@@ -16,7 +16,6 @@ fn started(text: &str, owner: Option<&Settings>, sets: &str, start: Start<'_>) -
     let config = &mut settings.config;
     config.fill_unset(Derived {
         lr: 3e-4,
-        trained_adapter_lr: 1e-4,
         max_tokens: if config.data.require_reasoning {
             4096
         } else {

@@ -164,7 +164,7 @@ impl Measurement {
     /// aren't discarded, because a resumed run must keep the examples that they have selected.
     fn unscored_warning(&self, done: &JournalReader) -> Result<Option<String>, PrepareError> {
         let completions = done.eval_completions(ROUND)?;
-        let unscored = completions.iter().filter(|one| !one.judged).count();
+        let unscored = completions.iter().filter(|one| !one.is_scored).count();
         let mut places = self.config.run_dir().display().to_string();
         if self.has_own_copy() {
             places += &format!(" and {}", self.copy.display());

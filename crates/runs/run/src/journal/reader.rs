@@ -48,7 +48,7 @@ pub struct EvalCompletion {
     pub tokens: u32,
     pub truncated: bool,
     /// Whether every reward function with a nonzero weight could score the completion.
-    pub judged: bool,
+    pub is_scored: bool,
     pub rewards: Vec<RewardValue>,
 }
 
@@ -440,7 +440,7 @@ impl JournalReader {
                 correct: row.get(2)?,
                 tokens: row.get(3)?,
                 truncated: row.get::<_, i32>(4)? == v1::FinishReason::Length as i32,
-                judged: row.get(5)?,
+                is_scored: row.get(5)?,
                 text: row.get(6)?,
                 rewards: rewards_json::from_json(&row.get::<_, String>(7)?),
             })
@@ -473,7 +473,7 @@ fn completion(row: &Row<'_>, episode: Option<v1::Episode>) -> rusqlite::Result<C
     completion.text = row.get("text")?;
     completion.rewards = rewards_json::from_json(&rewards);
     completion.reward = row.get("reward")?;
-    completion.judged = row.get("judged")?;
+    completion.is_scored = row.get("judged")?;
     completion.correct = row.get("correct")?;
     Ok(completion)
 }

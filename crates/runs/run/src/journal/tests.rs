@@ -302,7 +302,7 @@ async fn pending_group_rewards_are_stored_and_then_updated() {
 
     let mut given = waiting;
     (given.rewards[1].share, given.rewards[1].value) = (None, Some(-0.5));
-    (given.reward, given.judged) = (0.25, true);
+    (given.reward, given.is_scored) = (0.25, true);
     journal.write(JournalWrite::Rewards(vec![Arc::new(given.clone())]));
     assert_eq!(*batch(&journal, round).await.unwrap()[0], given);
 }

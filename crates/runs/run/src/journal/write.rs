@@ -202,7 +202,7 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
         &wire.decode_seconds,
         &completion.text,
         &completion.reward,
-        &completion.judged,
+        &completion.is_scored,
         &completion.correct,
         &rewards,
     ];
@@ -222,7 +222,7 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
         group,
         index,
         completion.reward,
-        completion.judged,
+        completion.is_scored,
         completion.correct,
         rewards,
         checksums::compute(&row)

@@ -92,7 +92,6 @@ mod tests {
         let mut settings = Settings::resolve(file.path(), owner, &sets, start, |_, _| ()).unwrap();
         settings.config.fill_unset(Derived {
             lr: 3e-4,
-            trained_adapter_lr: 1e-4,
             max_tokens: 128,
         });
         settings

@@ -314,17 +314,17 @@ impl CudaPass<'_> {
         }
     }
 
-    /// Applies RMSNorm to rows of the residual stream h. `which` is the GPU address of a list of
+    /// Applies RMSNorm to rows of the residual stream h. `row_ids` is the GPU address of a list of
     /// row indices, or 0 to normalize all rows.
     pub(crate) fn norm(
         &self,
-        (h, which): (u64, u64),
+        (h, row_ids): (u64, u64),
         weight: &Buffer<f32>,
         out: LinearInput,
     ) -> Result<()> {
         let norm = RmsNorm {
             h,
-            row_ids: which,
+            row_ids,
             weight: weight.at(0),
             eps: self.config.stream_eps(),
             out,
