@@ -34,7 +34,7 @@ const LAYERS: [(Layer, &str); 5] = [
     ),
     (
         Layer::Frontend,
-        "tina eval export improve sweep serve tinker dashboard",
+        "tina eval export forecast improve sweep serve tinker dashboard",
     ),
     (
         Layer::DeveloperTool,

@@ -32,8 +32,8 @@ CLUSTER_TEST = "cluster::training::a_cluster_trains"
 END_TO_END_TESTS = {
     "cluster::": "coordinator/* crates/runs/prepare/* learner/* rollout-worker/*",
     "cluster::pipelining::": "crates/core/scheduler/* crates/core/sampler/*",
-    "commands::check::": "cli/* crates/commands/eval/*",
-    "commands::eval::": "crates/commands/eval/*",
+    "commands::check::": "cli/* crates/commands/forecast/*",
+    "commands::eval::": "crates/commands/eval/* crates/commands/forecast/*",
     "commands::export::": "crates/commands/export/*",
     "commands::improve::": "cli/*improve* crates/commands/improve/*",
     "commands::init::": "cli/*init* crates/datasets/detect/*",
@@ -179,7 +179,7 @@ def make_plan(paths: set[str], workspace: Workspace) -> Plan:
 
     # The forecast's tests compare its formulas with the kernels that are launched.
     if any(is_within(path, "crates/engine/model/src/cuda") for path in code):
-        plan.packages.add("tina-eval")
+        plan.packages.add("tina-forecast")
 
     edited_packages = {owner for path in code if (owner := workspace.owner(path))}
     if BINARY in workspace.with_dependents(edited_packages):

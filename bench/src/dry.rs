@@ -15,7 +15,7 @@ mod waits;
 
 use std::{fs, path::PathBuf};
 
-use tina_eval::resources::GpuKind;
+use tina_forecast::GpuKind;
 
 use self::{report::Report, session::Session, setup::Setup};
 use crate::Result;

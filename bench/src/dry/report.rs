@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use tina_eval::resources::{AssumedLengths, GpuRun, assumed_distribution};
+use tina_forecast::{AssumedLengths, GpuRun, assumed_distribution};
 use tina_gpu_emulator::dry::{Interval, KernelTotals, Phase, Record};
 use tina_metrics::{Metric, StepRecord};
 use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};

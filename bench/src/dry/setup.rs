@@ -9,7 +9,7 @@ use std::{
 
 use tempfile::TempDir;
 use tina_config::{AdapterTransport, RunConfig, overrides_with_devices};
-use tina_eval::resources::{PCIE_BANDWIDTH, assumed_distribution, gpus};
+use tina_forecast::{PCIE_BANDWIDTH, assumed_distribution, gpus};
 use tina_gpu_emulator::dry::{self, Settings};
 use tina_model::{DeviceName, GpuSpeed, gpu_plan::CONTEXT};
 use tina_prepare::load_config;

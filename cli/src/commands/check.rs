@@ -1,5 +1,5 @@
 //! `tina check`: prints the resolved config with the origin of each key, or why `tina up` would refuse
-//! it. It also prints the run's GPU memory, time and disk use, as [`tina_eval::resources`] estimates them.
+//! it. It also prints the run's GPU memory, time and disk use, as [`tina_forecast`] estimates them.
 
 mod checks;
 mod gpu;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use tina_config::{RunConfig, overrides_with_devices};
-use tina_eval::resources::{AssumedLengths, DiskUse, GpuKind};
+use tina_forecast::{AssumedLengths, DiskUse, GpuKind};
 use tina_model::DeviceName;
 use tina_prepare::{Inspection, PromptLengths, StartFrom, explain_config, resolve_settings};
 

@@ -15,8 +15,8 @@ use tina_eval::{
     COMPLETIONS_FILE, EvaluationOptions, EvaluationResult, FLIPPED_FILE, RunArgument,
     baseline::{self, Baseline, BaselineOptions, SuiteComparison},
     evaluate, forecast,
-    resources::GpuKind,
 };
+use tina_forecast::GpuKind;
 use tina_prepare::load_config;
 use tina_run::open::{BASE, Overrides, Run};
 

@@ -1,12 +1,11 @@
 //! Estimates a checked config on a kind of GPU, or on those of this machine.
 
 use tina_config::RunConfig;
-use tina_eval::resources::{
-    AssumedLengths, GpuEstimate, GpuKind, GpuRun, assumed_distribution, gpus,
+use tina_forecast::{
+    AssumedLengths, GpuEstimate, GpuKind, GpuRun, ONLY_OWN_KERNELS, assumed_distribution, gpus,
+    refuse_torch_devices, refuse_torch_models,
 };
-use tina_model::{
-    BackendNeeds, Device, DeviceName, FallbackReason, ModelError, TorchFallback, gpu_plan::CONTEXT,
-};
+use tina_model::{BackendNeeds, Device, DeviceName, ModelError, TorchFallback, gpu_plan::CONTEXT};
 use tina_prepare::{Fallbacks, Inspection, longest_sequence};
 
 use super::{Args, checks::Checked, text, to_json};
@@ -16,16 +15,21 @@ use crate::Failure;
 const BENCHMARK_MATRIX_SIZE: usize = 4096;
 /// Common GPU memory sizes, in GB.
 const SIZES: [usize; 9] = [6, 8, 12, 16, 24, 32, 48, 80, 141];
-const ONLY_OWN_KERNELS: &str = "The forecast is only for Tina's own kernels";
 
 /// Prints the estimate of `--gpu`, and fails if the run doesn't fit.
 pub(super) fn print_estimate(checked: &Checked, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let Some(inspection) = &checked.inspection else {
         return Err("there is no estimate without the model's config; correct model.source".into());
     };
-    refuse_torch_devices(&inspection.config)?;
-    let run = open_run(inspection.config.clone(), inspection, args)?;
-    refuse_torch_models(&run)?;
+    let config = &inspection.config;
+    let workers = config.rollout.workers.iter().map(|worker| worker.device);
+    refuse_torch_devices(config.learner_devices().into_iter().chain(workers)).map_err(|error| {
+        format!("{error}. {ONLY_OWN_KERNELS}; for those, use --device cuda:0 and model.backend = \"auto\"")
+    })?;
+    let run = open_run(config.clone(), inspection, args)?;
+    refuse_torch_models(&run).map_err(|error| {
+        format!("{error}. A run on `cuda:N` uses PyTorch, for which there is no forecast")
+    })?;
     if args.prompt_tokens.is_some() {
         longest_sequence(&run.config, &run.model, run.lengths.prompt)?;
     }
@@ -59,32 +63,6 @@ fn open_run(config: RunConfig, inspection: &Inspection, args: &Args) -> Result<G
     let mut run = GpuRun::open(config, lengths, distribution)?;
     run.mean_prompt = prompts.mean;
     Ok(run)
-}
-
-fn refuse_torch_devices(config: &RunConfig) -> Result<(), Failure> {
-    let workers = config.rollout.workers.iter().map(|worker| worker.device);
-    let mut devices = config.learner_devices().into_iter().chain(workers);
-    match devices.find(|device| matches!(device, DeviceName::Torch(_))) {
-        Some(device) => Err(format!(
-            "{device} uses PyTorch. {ONLY_OWN_KERNELS}; for those, use --device cuda:0 and \
-             model.backend = \"auto\""
-        )
-        .into()),
-        None => Ok(()),
-    }
-}
-
-fn refuse_torch_models(run: &GpuRun) -> Result<(), Failure> {
-    for (key, model) in [
-        ("model.source", Some(&run.model)),
-        ("teacher.source", run.teacher()),
-    ] {
-        if let Some(reason) = model.and_then(FallbackReason::for_model) {
-            let consequence = "A run on `cuda:N` uses PyTorch, for which there is no forecast";
-            return Err(format!("{key}: {reason}. {consequence}").into());
-        }
-    }
-    Ok(())
 }
 
 /// Prints the memory use of the config's GPUs as TOML comments.

@@ -1,11 +1,9 @@
 //! Formats the estimates of a run or an evaluation on GPUs.
 
-use tina_eval::{
-    EvaluationForecast,
-    resources::{
-        AssumedLengths, Cost, DeviceFit, EvaluationCost, GpuEstimate, GpuKind, GpuRun,
-        LayoutComparison, LayoutRow, RunTime, gpus,
-    },
+use tina_eval::EvaluationForecast;
+use tina_forecast::{
+    AssumedLengths, Cost, DeviceFit, EvaluationCost, GpuEstimate, GpuKind, GpuRun,
+    LayoutComparison, LayoutRow, RunTime, gpus,
 };
 use tina_results::{advice::notes::percent, forecast::OFF_POLICY_CAVEAT, words};
 

@@ -8,13 +8,11 @@
 //! - [`error`] lists why those two can fail.
 //! - [`baseline`] is `tina eval --against`: it evaluates a remote model on the same examples.
 //! - [`rescore`] is `tina run rescore`: it scores a run's stored completions with an edited reward.
-//! - [`resources`] is for `tina check`: the GPU memory, time and disk space that a run needs.
 
 pub mod baseline;
 pub mod error;
 mod evaluation;
 pub mod rescore;
-pub mod resources;
 mod trial;
 
 pub use self::{

@@ -2,7 +2,7 @@
 
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_eval::resources::{AssumedLengths, GpuRun, assumed_distribution};
+use tina_forecast::{AssumedLengths, GpuRun, assumed_distribution};
 use tina_metrics::{Metric, StepRecord};
 use tina_model::{ChatMessage, Device, Gpu, GpuSpeed, ModelError, TextModel};
 use tina_results::{

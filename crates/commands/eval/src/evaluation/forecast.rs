@@ -3,25 +3,24 @@
 use serde::Serialize;
 use tina_base::device::DeviceName;
 use tina_data::ProgressCallback;
-use tina_model::{Dtype, FallbackReason};
+use tina_forecast::{
+    AssumedLengths, EvaluationCost, GpuKind, GpuRun, ONLY_OWN_KERNELS, UsesTorch,
+    assumed_distribution, evaluation_job, evaluation_length_warning, gpus, refuse_torch_devices,
+    refuse_torch_models, usd_per_hour,
+};
+use tina_model::Dtype;
 use tina_run::open::BASE;
 
 use super::{EvaluationOptions, load::load};
-use crate::{
-    EvalError,
-    resources::{
-        AssumedLengths, EvaluationCost, GpuKind, GpuRun, assumed_distribution, evaluation_job,
-        evaluation_length_warning, gpus, usd_per_hour,
-    },
-};
+use crate::EvalError;
 
 /// Why an evaluation has no forecast.
 #[derive(Debug, thiserror::Error)]
 pub enum ForecastError {
     #[error("--gpu: the time depends on the GPU's speed, so give its name instead of its size")]
     UnknownSpeed,
-    #[error("{0}. The forecast is only for Tina's own kernels")]
-    UsesTorch(String),
+    #[error("{0}. {ONLY_OWN_KERNELS}")]
+    UsesTorch(UsesTorch),
     #[error(
         "the model and one completion of {0} tokens don't fit in this GPU's memory; lower --max-tokens, or \
          quantize the model with --set model.dtype=q8_0"
@@ -71,7 +70,9 @@ pub fn forecast(
         completion: max_tokens as usize,
     };
     let run = GpuRun::open(config, lengths, distribution)?;
-    check_own_kernels(&run)?;
+    let devices = run.config.rollout.workers.iter().map(|one| one.device);
+    refuse_torch_devices(devices).map_err(ForecastError::UsesTorch)?;
+    refuse_torch_models(&run).map_err(ForecastError::UsesTorch)?;
     let bytes = gpu.memory as usize;
     let run = only_workers(run.on_gpus());
 
@@ -91,17 +92,6 @@ pub fn forecast(
         usd_per_hour: usd_per_hour(&run.config),
         evaluations: evaluations.ok_or(ForecastError::DoesNotFit(max_tokens))?,
     })
-}
-
-fn check_own_kernels(run: &GpuRun) -> Result<(), ForecastError> {
-    let mut devices = run.config.rollout.workers.iter().map(|one| one.device);
-    if let Some(device) = devices.find(|device| matches!(device, DeviceName::Torch(_))) {
-        return Err(ForecastError::UsesTorch(format!("{device} uses PyTorch")));
-    }
-    match FallbackReason::for_model(&run.model) {
-        Some(reason) => Err(ForecastError::UsesTorch(format!("model.source: {reason}"))),
-        None => Ok(()),
-    }
 }
 
 /// An evaluation has no learner, so the workers have all of their GPUs' memory.

@@ -118,7 +118,7 @@ impl RunTime {
         let steps = config.run.steps;
 
         let job = bill::evaluation_job(run, data);
-        let count = bill::evaluation_count(config, steps);
+        let count = bill::EvaluationSchedule::new(config).count(steps);
         let mut bill = Bill {
             config,
             sampled_step: forecast.step,

@@ -20,7 +20,7 @@ pub struct GpuRun {
     pub config: RunConfig,
     pub model: ModelConfig,
     /// The teacher model for distillation, if the learner loads one.
-    pub(super) teacher: Option<ModelConfig>,
+    pub(crate) teacher: Option<ModelConfig>,
     /// The longest prompt and completion of training, which memory is planned for.
     pub lengths: AssumedLengths,
     /// The prompt length that the time is estimated for.
@@ -85,10 +85,6 @@ impl GpuRun {
         })
     }
 
-    pub fn teacher(&self) -> Option<&ModelConfig> {
-        self.teacher.as_ref()
-    }
-
     /// Moves the roles that are on the CPU to the first GPU.
     #[must_use]
     pub fn on_gpus(&self) -> Self {
@@ -135,7 +131,7 @@ impl GpuRun {
     }
 
     /// Returns the tokens of the longest sequence that is trained on.
-    pub(super) fn longest(&self) -> usize {
+    pub(crate) fn longest(&self) -> usize {
         if self.config.has_environment() {
             return self.config.environment.max_tokens as usize;
         }
@@ -143,7 +139,7 @@ impl GpuRun {
     }
 
     /// Returns the tokens of the longest sequence that is sampled, which may be that of an evaluation.
-    pub(super) fn longest_sample(&self) -> usize {
+    pub(crate) fn longest_sample(&self) -> usize {
         let config = &self.config;
         let evaluates = config.eval_examples() > 0 || !config.eval.suites.is_empty();
         if config.has_environment() || !evaluates {
@@ -154,7 +150,7 @@ impl GpuRun {
     }
 
     /// Returns the memory plan of the learner and workers on a device.
-    pub(super) fn plan(&self, device: DeviceName) -> Result<GpuPlan, ModelError> {
+    pub(crate) fn plan(&self, device: DeviceName) -> Result<GpuPlan, ModelError> {
         let mut plan = GpuPlan::new(
             &self.config.gpu_workload(device),
             &self.model,
@@ -186,7 +182,7 @@ impl GpuRun {
     }
 
     /// Describes the run's processes on GPUs with `total` bytes each. Returns `None` if they don't fit.
-    pub(super) fn cluster(&self, total: usize) -> Result<Option<Cluster>, ModelError> {
+    pub(crate) fn cluster(&self, total: usize) -> Result<Option<Cluster>, ModelError> {
         let mut cluster = Cluster::from_config(&self.config);
         for device in gpus(&self.config) {
             let plan = self.plan(device)?;
@@ -272,7 +268,7 @@ impl GpuRun {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::path::Path;
 
     use tina_run::open::parse_config;
@@ -289,7 +285,7 @@ pub(super) mod tests {
     ";
 
     /// Returns a run whose model has the architecture of Qwen2.5-1.5B.
-    pub(in super::super) fn run(sets: &[String]) -> GpuRun {
+    pub(crate) fn run(sets: &[String]) -> GpuRun {
         let json = serde_json::json!({
             "model_type": "qwen2", "vocab_size": 151_936, "hidden_size": 1536, "intermediate_size": 8960,
             "num_hidden_layers": 28, "num_attention_heads": 12, "num_key_value_heads": 2, "hidden_act": "silu",
@@ -312,7 +308,7 @@ pub(super) mod tests {
 
     /// Returns the paper's recipe on one GPU: 32 completions of up to 3,584 tokens from
     /// DeepSeek-R1-Distill-Qwen-1.5B.
-    pub(in super::super) fn paper(sets: &[&str]) -> GpuRun {
+    pub(crate) fn paper(sets: &[&str]) -> GpuRun {
         let recipe = [
             "model.dtype=bf16",
             "lora.rank=32",

@@ -19,7 +19,7 @@ pub struct Cost {
 }
 
 impl Cost {
-    pub(super) fn new(config: &RunConfig, seconds: f64) -> Self {
+    pub(crate) fn new(config: &RunConfig, seconds: f64) -> Self {
         Self {
             seconds,
             usd: usd_per_hour(config).map(|hourly| hourly * seconds / 3600.0),
@@ -27,7 +27,7 @@ impl Cost {
     }
 }
 
-pub(crate) fn usd_per_hour(config: &RunConfig) -> Option<f64> {
+pub fn usd_per_hour(config: &RunConfig) -> Option<f64> {
     let hourly = config.cost.usd_per_hour;
     (hourly > 0.0).then_some(hourly)
 }
@@ -46,7 +46,7 @@ pub struct EvaluationCost {
 
 impl EvaluationCost {
     /// Returns `None` if the run doesn't fit in GPUs of `bytes`, or if there is nothing to sample.
-    pub(crate) fn new(
+    pub fn new(
         run: &GpuRun,
         job: &SamplingJob,
         count: u64,
@@ -85,29 +85,29 @@ pub struct LimitReached {
 }
 
 /// The seconds of each kind of work in a run.
-pub(super) struct Bill<'a> {
-    pub(super) config: &'a RunConfig,
-    pub(super) sampled_step: f64,
+pub(crate) struct Bill<'a> {
+    pub(crate) config: &'a RunConfig,
+    pub(crate) sampled_step: f64,
     /// The time of an SFT step whose targets are known in advance.
-    pub(super) offline_step: f64,
-    pub(super) evaluations: Option<EvaluationCost>,
-    pub(super) pass_rates: Option<EvaluationCost>,
+    pub(crate) offline_step: f64,
+    pub(crate) evaluations: Option<EvaluationCost>,
+    pub(crate) pass_rates: Option<EvaluationCost>,
 }
 
 impl Bill<'_> {
-    pub(super) fn steps_seconds(&self) -> f64 {
+    pub(crate) fn steps_seconds(&self) -> f64 {
         let steps = self.config.run.steps;
         let offline = self.config.stage_schedule().offline_steps().min(steps);
         offline as f64 * self.offline_step + (steps - offline) as f64 * self.sampled_step
     }
 
-    pub(super) fn total_seconds(&self) -> f64 {
+    pub(crate) fn total_seconds(&self) -> f64 {
         let others = self.evaluations.iter().chain(&self.pass_rates);
         self.steps_seconds() + others.map(|part| part.cost.seconds).sum::<f64>()
     }
 
     /// Walks through the run, and lets the scheduler's own rule decide after each step.
-    pub(super) fn limit_reached(&self) -> Option<LimitReached> {
+    pub(crate) fn limit_reached(&self) -> Option<LimitReached> {
         let config = self.config;
         let (limit_seconds, limit) = config.time_limit(0.0)?;
         let evaluation = self.evaluations.map_or(0.0, |all| all.seconds_each());
@@ -129,10 +129,11 @@ impl Bill<'_> {
             cost: Cost::new(config, seconds),
         };
 
+        let schedule = EvaluationSchedule::new(config);
         let deadline = budget_after(0.0, 0.0).seconds_until_halt();
         let mut elapsed = self.pass_rates.map_or(0.0, |all| all.cost.seconds);
         for step in 1..=config.run.steps {
-            if is_evaluated_before_end(config, step - 1) {
+            if schedule.contains(step - 1) {
                 elapsed += evaluation;
             }
             let step_seconds = self.step_seconds(step);
@@ -143,7 +144,7 @@ impl Bill<'_> {
 
             let budget = budget_after(elapsed, step_seconds);
             if step < config.run.steps && budget.last_step(step, step).is_some() {
-                let last_evaluation = f64::from(config.eval.after) * evaluation;
+                let last_evaluation = f64::from(schedule.after) * evaluation;
                 return Some(end(step, deadline.min(elapsed + last_evaluation)));
             }
         }
@@ -159,36 +160,51 @@ impl Bill<'_> {
     }
 }
 
-/// Whether a run that goes on evaluates the adapter of `step`.
-fn is_evaluated_before_end(config: &RunConfig, step: u64) -> bool {
-    if step == 0 {
-        return config.eval.before;
-    }
-    step.is_multiple_of(config.eval.every) || evaluated_end_of_sft(config) == Some(step)
+/// The steps after which a run evaluates its adapter.
+pub(crate) struct EvaluationSchedule {
+    before: bool,
+    every: u64,
+    /// This is the last SFT step, unless `every` already covers it.
+    after_sft: Option<u64>,
+    after: bool,
 }
 
-fn evaluated_end_of_sft(config: &RunConfig) -> Option<u64> {
-    if config.sft.evaluate && config.eval.after {
-        config.end_of_sft()
-    } else {
-        None
+impl EvaluationSchedule {
+    pub(crate) fn new(config: &RunConfig) -> Self {
+        let eval = &config.eval;
+        let is_added =
+            |step: &u64| config.sft.evaluate && eval.after && !step.is_multiple_of(eval.every);
+        Self {
+            before: eval.before,
+            every: eval.every,
+            after_sft: config.end_of_sft().filter(is_added),
+            after: eval.after,
+        }
     }
-}
 
-/// Counts the evaluations of a run that trains `steps` steps.
-pub(super) fn evaluation_count(config: &RunConfig, steps: u64) -> u64 {
-    let eval = &config.eval;
-    if steps == 0 {
-        return u64::from(eval.before || eval.after);
+    /// Whether a run that goes on evaluates the adapter of `step`.
+    fn contains(&self, step: u64) -> bool {
+        if step == 0 {
+            return self.before;
+        }
+        step.is_multiple_of(self.every) || self.after_sft == Some(step)
     }
-    let periodic = (steps - 1).checked_div(eval.every).unwrap_or(0);
-    let end_of_sft = evaluated_end_of_sft(config);
-    let after_sft = end_of_sft.is_some_and(|step| !step.is_multiple_of(eval.every));
-    periodic + u64::from(eval.before) + u64::from(after_sft) + u64::from(eval.after)
+
+    /// Counts the evaluations of a run that trains `steps` steps.
+    pub(crate) fn count(&self, steps: u64) -> u64 {
+        if steps == 0 {
+            return u64::from(self.before || self.after);
+        }
+        let periodic = (steps - 1).checked_div(self.every).unwrap_or(0);
+        periodic
+            + u64::from(self.before)
+            + u64::from(self.after_sft.is_some())
+            + u64::from(self.after)
+    }
 }
 
 /// Describes one evaluation. Without the dataset, the suites are unknown.
-pub(crate) fn evaluation_job(run: &GpuRun, data: Option<&Dataset>) -> SamplingJob {
+pub fn evaluation_job(run: &GpuRun, data: Option<&Dataset>) -> SamplingJob {
     let config = &run.config;
     let mut job = SamplingJob {
         prompts: config.eval_examples() as u64,
@@ -209,7 +225,7 @@ pub(crate) fn evaluation_job(run: &GpuRun, data: Option<&Dataset>) -> SamplingJo
 }
 
 /// Warns if evaluations may write far more than training, because their price assumes that they don't.
-pub(crate) fn evaluation_length_warning(run: &GpuRun) -> Option<String> {
+pub fn evaluation_length_warning(run: &GpuRun) -> Option<String> {
     const FAR_ABOVE: f64 = 4.0;
     let median = run.distribution.median;
     let limit = f64::from(run.config.eval_max_tokens());
@@ -224,7 +240,7 @@ pub(crate) fn evaluation_length_warning(run: &GpuRun) -> Option<String> {
 }
 
 /// Describes the measurement of `data.pass_rate`, if the run has one and the dataset is known.
-pub(super) fn pass_rate_job(run: &GpuRun, data: Option<&Dataset>) -> Option<SamplingJob> {
+pub(crate) fn pass_rate_job(run: &GpuRun, data: Option<&Dataset>) -> Option<SamplingJob> {
     run.config.data.pass_rate?;
     Some(SamplingJob {
         prompts: data?.train_len() as u64,
@@ -240,7 +256,7 @@ mod tests {
 
     /// Steps take 10 s, or 1 s in SFT, and evaluations 100 s.
     fn bill(config: &RunConfig) -> Bill<'_> {
-        let count = evaluation_count(config, config.run.steps);
+        let count = EvaluationSchedule::new(config).count(config.run.steps);
         Bill {
             config,
             sampled_step: 10.0,

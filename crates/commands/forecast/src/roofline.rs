@@ -19,18 +19,18 @@ const BACKWARD_TILE_ROWS: f64 = 128.0;
 
 /// The mean shape of a training pass.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct MicroBatch {
-    pub(super) rows: f64,
+pub(crate) struct MicroBatch {
+    pub(crate) rows: f64,
     /// The rows whose log-probs are needed.
-    pub(super) targets: f64,
+    pub(crate) targets: f64,
     /// The mean number of tokens that a row attends to.
-    pub(super) context: f64,
+    pub(crate) context: f64,
 }
 
 impl MicroBatch {
     /// Describes one prompt with `tokens` of its completions. On average, `mean_position` tokens of its
     /// own completion precede each of them.
-    pub(super) fn new(prompt: f64, tokens: f64, mean_position: f64) -> Self {
+    pub(crate) fn new(prompt: f64, tokens: f64, mean_position: f64) -> Self {
         let pairs = prompt * prompt / 2.0 + tokens * (prompt + mean_position);
         Self {
             rows: prompt + tokens,
@@ -60,25 +60,25 @@ struct Linear {
 
 /// A model, with or without an adapter, on a GPU.
 #[derive(Clone, Copy)]
-pub(super) struct Roofline<'a> {
-    pub(super) model: &'a ModelConfig,
-    pub(super) dtype: Dtype,
-    pub(super) lora: Option<&'a LoraConfig>,
-    pub(super) has_dropout: bool,
+pub(crate) struct Roofline<'a> {
+    pub(crate) model: &'a ModelConfig,
+    pub(crate) dtype: Dtype,
+    pub(crate) lora: Option<&'a LoraConfig>,
+    pub(crate) has_dropout: bool,
     /// The speed that kernels reach.
-    pub(super) speed: GpuSpeed,
+    pub(crate) speed: GpuSpeed,
 }
 
 impl Roofline<'_> {
     /// Returns the time to sample a token for each of `rows` sequences of `context` tokens.
-    pub(super) fn decoding(&self, rows: f64, context: f64) -> f64 {
+    pub(crate) fn decoding(&self, rows: f64, context: f64) -> f64 {
         let kind = PassKind::Decoding;
         let layers = (0..self.model.layers).map(|layer| self.layer(layer, rows, context, kind));
         self.embedding(rows, kind) + layers.sum::<f64>() + self.logits(rows, kind)
     }
 
     /// Returns the time to compute log-probs.
-    pub(super) fn forward(&self, batch: MicroBatch) -> f64 {
+    pub(crate) fn forward(&self, batch: MicroBatch) -> f64 {
         let kind = PassKind::Training;
         let layers =
             (0..self.model.layers).map(|layer| self.layer(layer, batch.rows, batch.context, kind));
@@ -89,7 +89,7 @@ impl Roofline<'_> {
     }
 
     /// Returns the time that the gradient adds, if this fraction of the layers is `checkpointed`.
-    pub(super) fn backward(&self, batch: MicroBatch, checkpointed: f64) -> f64 {
+    pub(crate) fn backward(&self, batch: MicroBatch, checkpointed: f64) -> f64 {
         let kind = PassKind::Training;
         let head = self.lm_head();
         let chunks = self.logit_chunks(batch);
@@ -116,13 +116,13 @@ impl Roofline<'_> {
 
     /// Returns the time that a teacher's forward pass adds to select its top k tokens, and to compute
     /// their log-probs.
-    pub(super) fn top_k_selection(&self, batch: MicroBatch) -> f64 {
+    pub(crate) fn top_k_selection(&self, batch: MicroBatch) -> f64 {
         2.0 * self.logit_traffic(batch, F32)
     }
 
     /// Returns the time that a loss on the top k tokens adds to the forward and the backward pass. The
     /// latter computes the logits again.
-    pub(super) fn top_k_loss(&self, batch: MicroBatch) -> f64 {
+    pub(crate) fn top_k_loss(&self, batch: MicroBatch) -> f64 {
         let chunks = self.logit_chunks(batch);
         self.logit_traffic(batch, F32)
             + chunks * self.logits(batch.targets / chunks, PassKind::Training)
@@ -130,7 +130,7 @@ impl Roofline<'_> {
     }
 
     /// Returns the time that the gradient of the targets' own log-probs adds to [`Self::top_k_loss`].
-    pub(super) fn top_k_target_grads(&self, batch: MicroBatch) -> f64 {
+    pub(crate) fn top_k_target_grads(&self, batch: MicroBatch) -> f64 {
         self.logit_traffic(batch, F32 + BF16)
     }
 

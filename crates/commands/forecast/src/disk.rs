@@ -148,7 +148,7 @@ fn training_bytes(config: &RunConfig, steps: u64, lengths: AssumedLengths) -> f6
 
 fn evaluation_bytes(config: &RunConfig, steps: u64, lengths: AssumedLengths) -> f64 {
     let eval = &config.eval;
-    let evaluations = super::bill::evaluation_count(config, steps);
+    let evaluations = super::bill::EvaluationSchedule::new(config).count(steps);
 
     // Completions that reach the limit in training are assumed to reach that of evaluations too.
     let limit_ratio = f64::from(config.eval_max_tokens()) / f64::from(config.max_tokens());

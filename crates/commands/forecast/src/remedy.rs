@@ -145,7 +145,7 @@ fn dtypes_from(given: Dtype) -> Vec<Dtype> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fit::tests::run;
+    use crate::fit::tests::run;
 
     fn remedy(sets: &[&str], bytes: usize) -> Option<String> {
         let mut sets = Vec::from_iter(sets.iter().map(ToString::to_string));

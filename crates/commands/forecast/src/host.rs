@@ -8,8 +8,8 @@ use tina_results::forecast::Cluster;
 use super::fit::GpuRun;
 
 /// The seconds in which the GPU waits between two decoding passes, and what each sequence adds.
-pub(super) const PASS_SECONDS: f64 = 150e-6;
-pub(super) const TOKEN_SECONDS: f64 = 5e-6;
+pub(crate) const PASS_SECONDS: f64 = 150e-6;
+pub(crate) const TOKEN_SECONDS: f64 = 5e-6;
 
 /// These are seconds per byte of an adapter or a gradient, which are both in f32.
 const SHA256: f64 = 3.7e-9;
@@ -26,16 +26,16 @@ const TRAINED_TOKEN: f64 = 3e-6;
 const TEACHER_TOKEN: f64 = 2e-7;
 
 /// The seconds of host work around the micro-batches of a step.
-pub(super) struct HostWork {
+pub(crate) struct HostWork {
     /// The learner sums the gradients, hashes the new adapter, and sends it to those who wait for it.
-    pub(super) update: f64,
+    pub(crate) update: f64,
     /// The workers load the adapter, unless they do so at the same time as the ranks.
-    pub(super) adapter_sync: f64,
+    pub(crate) adapter_sync: f64,
 }
 
 impl HostWork {
     /// `total` is the memory of the learner's GPU.
-    pub(super) fn new(run: &GpuRun, cluster: &Cluster, total: usize, tokens: f64) -> Self {
+    pub(crate) fn new(run: &GpuRun, cluster: &Cluster, total: usize, tokens: f64) -> Self {
         let parameters = LoraConfig::from(&run.config.lora).parameter_count(&run.model);
         let bytes = (size_of::<f32>() * parameters) as f64;
         let [hash, send, copy, convert] =

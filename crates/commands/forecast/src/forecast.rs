@@ -43,7 +43,7 @@ pub fn assumed_distribution(config: &RunConfig, median: Option<usize>) -> LogNor
     }
 }
 
-pub(super) fn kv_bytes_per_token(model: &ModelConfig) -> f64 {
+pub(crate) fn kv_bytes_per_token(model: &ModelConfig) -> f64 {
     (BF16 * model.kv_elements_per_token()) as f64
 }
 
@@ -93,26 +93,26 @@ impl GpuForecast {
 }
 
 /// Completions that are sampled without a training step, as in an evaluation.
-pub(crate) struct SamplingJob {
-    pub(super) prompts: u64,
-    pub(super) samples: u32,
-    pub(super) mean_prompt: f64,
-    pub(super) distribution: LogNormal,
+pub struct SamplingJob {
+    pub(crate) prompts: u64,
+    pub(crate) samples: u32,
+    pub(crate) mean_prompt: f64,
+    pub(crate) distribution: LogNormal,
 }
 
 impl SamplingJob {
-    pub(super) fn completions(&self) -> u64 {
+    pub(crate) fn completions(&self) -> u64 {
         self.prompts * u64::from(self.samples)
     }
 
-    pub(super) fn lengths(&self) -> forecast::Lengths {
+    pub(crate) fn lengths(&self) -> forecast::Lengths {
         let completions = self.completions() as f64;
         forecast::Lengths::from_distribution(self.distribution, self.mean_prompt, completions)
     }
 
     /// The job is a synchronous step without training. A pipeline doesn't hide it, because the learner
     /// waits for an evaluation.
-    pub(super) fn seconds(&self, run: &GpuRun, cluster: &Cluster, peak: GpuSpeed) -> f64 {
+    pub(crate) fn seconds(&self, run: &GpuRun, cluster: &Cluster, peak: GpuSpeed) -> f64 {
         let lengths = self.lengths();
         let lora = LoraConfig::from(&run.config.lora);
         let work = StepWork {
