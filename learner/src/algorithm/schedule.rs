@@ -117,7 +117,8 @@ mod tests {
         config.sft.warmup_steps = Some(3);
         config.sft.lr = Some(1.0);
         config.sft.min_lr_ratio = 1.0;
-        let rates = [0, 1, 2, 3, 11].map(|version| Schedule::new(&config).lr(version));
+        let settings = crate::settings::TrainSettings::new(config, Vec::new());
+        let rates = [0, 1, 2, 3, 11].map(|version| settings.optimizer(version).lr());
         assert_eq!(rates, [0.25, 0.5, 0.75, 1.0, 1.0]);
     }
 
