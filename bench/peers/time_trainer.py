@@ -14,7 +14,7 @@ import zlib
 from typing import Any
 
 RANK = 16
-# These are the linear layers that Tina adapts, under their names in all families.
+# Tina adapts these linear layers, and also Gemma 4's two small per-layer projections.
 TARGETS = [f"{name}_proj" for name in ("q", "k", "v", "o", "gate", "up", "down", "in", "out")]
 TARGETS += ["in_proj_qkv", "w1", "w2", "w3"]
 
