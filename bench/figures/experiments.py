@@ -112,11 +112,12 @@ class Experiment:
     def report(self, name: str) -> dict[str, Any]:
         return self.json_of("run", "report", f"runs/{name}")
 
-    def train(self, config: str, name: str, settings: dict[str, object]) -> dict[str, Any]:
+    def train(self, config: str, name: str, settings: dict[str, object], fork_of: str | None = None) -> dict[str, Any]:
         """Trains a run of an example's config to its end, and returns the run's report."""
-        if not (self.folder / "runs" / name).exists() or self.report(name)["state"] != "finished":
-            options = set_options({"run.name": name, **settings})
-            self.json_of("up", str(EXAMPLES / config), "--resume-or-start", *options)
+        exists = (self.folder / "runs" / name).exists()
+        if not exists or self.report(name)["state"] != "finished":
+            start = ["--from", fork_of] if fork_of and not exists else ["--resume-or-start"]
+            self.json_of("up", str(EXAMPLES / config), *start, *set_options({"run.name": name, **settings}))
         return self.report(name)
 
     def evaluate_base(self, config: str, name: str, settings: dict[str, object]) -> dict[str, Any]:

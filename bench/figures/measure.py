@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import ablations
+import after_sft
 import baselines
 import cores
 import dips
@@ -98,6 +99,7 @@ TABLES = {
     "gradient_filter": Benchmark(gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Benchmark(tasks.measure, tasks.DATASETS),
     "recipe": Benchmark(recipe.measure, recipe.DATASETS),
+    "after_sft": Benchmark(after_sft.measure, after_sft.DATASETS),
     "sft": Benchmark(sft_runs.measure, sft_runs.DATASETS),
     "long_sums": Benchmark(long_sums.measure),
     "long_sums_controls": Benchmark(long_sums_controls.measure),

@@ -1,10 +1,9 @@
 """Compares the recipe that `tina init` writes for short SFT runs with the defaults of the config keys."""
 
-import statistics
 from dataclasses import dataclass
 
 from experiments import Experiment, metric_of
-from tables import Cell, Figure, Table, count, figure
+from tables import Cell, Figure, Table, count, figure, percent_range
 
 SEEDS = [1, 2, 3]
 RECIPE: dict[str, object] = {"sft.warmup_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}
@@ -45,7 +44,7 @@ def scores(experiment: Experiment, comparison: Comparison, settings: dict[str, o
         name = f"{stem}-rank-{settings['lora.rank']}-{seed}"
         report = experiment.train(str(experiment.folder / f"{stem}.toml"), name, settings | {"run.seed": seed})
         values.append(metric_of(report["evals"][-1], comparison.metric))
-    return figure("{:.1f} ({:.1f} to {:.1f})", 100 * statistics.fmean(values), 100 * min(values), 100 * max(values))
+    return percent_range(values)
 
 
 def row(experiment: Experiment, comparison: Comparison) -> list[Cell]:

@@ -7,6 +7,7 @@ import json
 import os
 import platform
 import re
+import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -61,6 +62,11 @@ def percent(share: float) -> Figure:
 
 def percents(shares: Iterable[float]) -> Figure:
     return joined(map(percent, shares))
+
+
+def percent_range(shares: Sequence[float]) -> Figure:
+    """Returns the mean, with the lowest and the highest."""
+    return figure("{:.1f} ({:.1f} to {:.1f})", 100 * statistics.fmean(shares), 100 * min(shares), 100 * max(shares))
 
 
 def gain(points: float, low: float, high: float) -> Figure:
