@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import learning
 from experiments import EXAMPLES, Experiment, metric_of, read_jsonl
 from tables import Cell, Table, figure, percent_range
 
@@ -21,18 +22,8 @@ VALIDATION_ROWS = 150
 GEOQUERY = "text2sql-data"
 DATASETS = (GEOQUERY, "intents150.csv", "emotions_train.jsonl")
 
-PLAIN: dict[str, object] = {
-    "sampling.temperature": 0.7,
-    "algorithm.advantage": "group",
-    "algorithm.self_imitation": 0,
-    "algorithm.entropy_bonus": 0,
-}
-EXPLORATION: dict[str, object] = {
-    "sampling.temperature": 1.0,
-    "algorithm.advantage": "maxrl",
-    "algorithm.self_imitation": 0.5,
-    "algorithm.entropy_bonus": 1.5,
-}
+PLAIN = learning.PLAIN | {"sampling.temperature": 0.7}
+EXPLORATION = learning.EXPLORATION | {"sampling.temperature": 1.0}
 SETTINGS = {
     "Plain GRPO": PLAIN,
     "Temperature 1.0": PLAIN | {"sampling.temperature": 1.0},

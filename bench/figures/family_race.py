@@ -26,18 +26,17 @@ COMPILED_UNSLOTH = Peer("Unsloth, compiled", "unsloth", is_compiled=True)
 
 @dataclass(frozen=True)
 class Step:
-    """`micro` is the number of sequences in one of a peer's passes. The last of `steps` steps is timed."""
+    """`micro` is the number of sequences in one of a peer's passes."""
 
     prompts: int
     group: int
     prompt: int
     completion: int
     micro: int
-    steps: int
 
 
-TRAINING = Step(prompts=2, group=1, prompt=64, completion=448, micro=2, steps=2)
-GRPO = Step(prompts=4, group=8, prompt=16, completion=16, micro=16, steps=2)
+TRAINING = Step(prompts=2, group=1, prompt=64, completion=448, micro=2)
+GRPO = Step(prompts=4, group=8, prompt=16, completion=16, micro=16)
 
 
 @dataclass(frozen=True)
@@ -82,11 +81,11 @@ def time_training(experiment: Experiment, model: Path, step: Step) -> Result:
 
 def time_grpo(experiment: Experiment, model: Path, step: Step) -> Result:
     prompts = experiment.folder / "prompts.jsonl"
-    tokens = [random.Random(row).choices(range(10, 60_000), k=step.prompt) for row in range(step.steps * step.prompts)]
+    tokens = [random.Random(row).choices(range(10, 60_000), k=step.prompt) for row in range(2 * step.prompts)]
     prompts.write_text("".join(json.dumps({"input_ids": ids, "answer": "0"}) + "\n" for ids in tokens))
     settings: dict[str, object] = {
         "run.dir": experiment.folder / "runs",
-        "run.steps": step.steps,
+        "run.steps": 2,
         "model.source": model,
         "data.source": prompts,
         "data.chat": "false",
@@ -100,8 +99,8 @@ def time_grpo(experiment: Experiment, model: Path, step: Step) -> Result:
         "rollout.draft_tokens": 0,
     }
     usage = experiment.timed("up", str(ROOT / "bench/gpu/paper.toml"), "--overwrite", *set_options(settings))
-    last = experiment.report("paper")["steps"][-1]
-    return Result(last["seconds_total"], usage.megabytes * 1e6 / 2**20)
+    _, second = experiment.report("paper")["steps"]
+    return Result(second["seconds_total"], usage.megabytes * 1e6 / 2**20)
 
 
 def race(experiment: Experiment, method: str, step: Step, peers: tuple[Peer, ...]) -> Table:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Times the last step of TRL's SFTTrainer or GRPOTrainer on a CPU, alone or with Unsloth's CPU backend.
+"""Times the second step of TRL's SFTTrainer or GRPOTrainer on a CPU, alone or with Unsloth's CPU backend.
 
 Prints a JSON object with its seconds and the peak memory. `bench/figures/family_race.py` runs this script.
 """
@@ -13,6 +13,7 @@ import time
 import zlib
 from typing import Any
 
+STEPS = 2
 RANK = 16
 # Tina adapts these linear layers, and also Gemma 4's two small per-layer projections.
 TARGETS = [f"{name}_proj" for name in ("q", "k", "v", "o", "gate", "up", "down", "in", "out")]
@@ -29,7 +30,6 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--prompt", type=int, required=True, help="tokens of a prompt")
     parser.add_argument("--completion", type=int, required=True, help="tokens of a completion")
     parser.add_argument("--micro", type=int, required=True, help="sequences of one pass")
-    parser.add_argument("--steps", type=int, required=True, help="steps to train")
     return parser.parse_args()
 
 
@@ -59,12 +59,12 @@ def varied_reward(completions: list[str], **_: object) -> list[float]:
 def new_trainer(options: argparse.Namespace) -> Any:
     model, tokenizer = load(options)
     datasets, torch, trl = map(importlib.import_module, ["datasets", "torch", "trl"])
-    prompts = [words(options.prompt) for _ in range(options.steps * options.prompts)]
+    prompts = [words(options.prompt) for _ in range(STEPS * options.prompts)]
     shared = {
         "output_dir": "trainer",
         "use_cpu": True,
         "bf16": model.dtype == torch.bfloat16,
-        "max_steps": options.steps,
+        "max_steps": STEPS,
         "per_device_train_batch_size": options.micro,
         "gradient_accumulation_steps": options.prompts * options.group // options.micro,
         "gradient_checkpointing": False,
@@ -87,7 +87,7 @@ def main() -> None:
     trainer = new_trainer(parse_options())
     times: list[float] = []
     clock = importlib.import_module("transformers").TrainerCallback()
-    clock.on_train_begin = clock.on_step_end = lambda *_, **__: times.append(time.perf_counter())
+    clock.on_step_end = lambda *_, **__: times.append(time.perf_counter())
     trainer.add_callback(clock)
     trainer.train()
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
